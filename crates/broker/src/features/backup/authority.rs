@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_matching_certificate_and_key_are_an_authority() {
+    fn imported_authority_needs_a_valid_certificate_and_its_own_key() {
         let [(certificate, key), (other, other_key)] = [(); 2].map(|()| new_authority().unwrap());
         assert!(is_authority(&certificate, &key));
         assert!(!is_authority(&certificate, &other_key));

@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_replica_gets_no_batch_with_publishers() {
+    fn import_strips_or_refuses_publishers_while_a_node_is_too_old_for_them() {
         let machine = MetaMachine::new();
         let to = PartitionId::new(TopicId::new(1), 0);
         let import = |request| of(request, to, 1, &machine.cluster_map());
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_replica_gets_no_gap() {
+    fn import_with_a_gap_is_refused_while_a_node_is_too_old_for_gaps() {
         let map = MetaMachine::new().cluster_map();
         let to = PartitionId::new(TopicId::new(1), 0);
         let gap = v1::ExportedBatch { gap_offsets: 5, ..Default::default() };

@@ -40,9 +40,9 @@ use tokio::time::{Instant, timeout};
 use self::abandoning::DeletedSearch;
 use self::confirming::Confirmation;
 use self::error_texts::ErrorSearch;
-use self::filtered::Unwanted;
+use self::filtered::FilterSearch;
 use self::finished::RecentlyUnfinished;
-use self::needed::Needed;
+use self::needed::DelayedSearch;
 use self::usage::LaneSearch;
 use super::engine::Blocker;
 use crate::delivery::dispatch::Dispatch;
@@ -74,11 +74,11 @@ struct Cleaner {
 struct CleanupState {
     term: u64,
     /// The search for the oldest needed message with a delay.
-    needed: Option<Needed>,
+    needed: Option<DelayedSearch>,
     /// The search for all needed messages with a priority or a delay.
     lanes: Option<LaneSearch>,
     /// For each subscription with a filter, the search for the unread messages that the filter doesn't match.
-    unwanted: BTreeMap<SubscriptionId, Unwanted>,
+    unwanted: BTreeMap<SubscriptionId, FilterSearch>,
     confirmation: Option<Confirmation>,
     deleted_search: Option<Box<DeletedSearch>>,
     error_search: Option<ErrorSearch>,

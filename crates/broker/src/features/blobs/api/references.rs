@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn the_saved_form_never_changes_and_damage_is_noticed() {
+    fn saved_blob_references_keep_their_encoding_and_are_ignored_if_damaged() {
         let cluster = ClusterId::new(1);
         let newest = [(BlobId { cluster, topic: TopicId::new(7), token: 8 }, Offset::new(9))].into();
         let next = Offset::new(1);

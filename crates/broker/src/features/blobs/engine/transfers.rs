@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_caller_leaves_transfers_for_the_others() {
+    fn one_caller_gets_at_most_three_quarters_of_the_blob_transfers() {
         let transfers = Transfers::new(4);
         let begin = |caller| (0..9).filter_map(|_| transfers.begin(caller).ok()).collect::<Vec<_>>();
         let first = begin(1);

@@ -94,7 +94,7 @@ mod tests {
     use crate::platform::settings::StoredObject;
 
     #[test]
-    fn a_part_is_counted_once_while_it_ages() {
+    fn blob_part_is_counted_by_its_writer_while_recent_and_then_by_the_cleanup() {
         let blob = BlobId { cluster: ClusterId::new(1), topic: TopicId::new(2), token: 3 };
         let [writer, cleaner] = [(); 2].map(|()| Usage::new(Duration::from_millis(100)));
         let counts = |now_ms| [&writer, &cleaner].map(|node| node.by_topic(now_ms).values().sum::<u64>());

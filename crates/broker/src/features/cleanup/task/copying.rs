@@ -10,7 +10,7 @@ use quorate_model::{Offset, PartitionMachine};
 use roaring::RoaringTreemap;
 use tracing::{debug, error};
 
-use super::scan::{Attempt, Old};
+use super::scan::{Attempt, OldPart};
 use super::verifying::Verdict;
 use super::{Cleaner, LedPartition};
 use crate::platform::error::ApiError;
@@ -156,10 +156,10 @@ impl Attempt<'_> {
         let mut released_ms = 0;
         while let Some(old) = scan.next().await? {
             let (copy, has_times) = match old {
-                Old::Batch(copy, has_times) => (copy, has_times),
-                Old::Version(stream, offset) => {
+                OldPart::Batch(copy, has_times) => (copy, has_times),
+                OldPart::Version(stream, offset) => {
                     if self.is_version(stream, offset).await? {
-                        writer.add(Old::Version(stream, offset)).await?;
+                        writer.add(OldPart::Version(stream, offset)).await?;
                     }
                     continue;
                 }
@@ -187,15 +187,15 @@ impl Attempt<'_> {
         cursor: Offset,
         survivors: Option<&RoaringTreemap>,
         released_ms: &mut u64,
-    ) -> Result<Vec<Old>, ApiError> {
+    ) -> Result<Vec<OldPart>, ApiError> {
         // An earlier leader may have ended a block within the batch.
         let offsets = copy.base_offset.max(cursor)..copy.offsets().end;
         let kept = self.led.group.kept(offsets.clone());
-        let mut parts: Vec<Old> = self
+        let mut parts: Vec<OldPart> = self
             .erased_versions(copy, &offsets, &kept)
             .await?
             .into_iter()
-            .map(|(key, at)| Old::Version(key, at))
+            .map(|(key, at)| OldPart::Version(key, at))
             .collect();
 
         let kept = survivors.map_or_else(|| kept.clone(), |survivors| runs_in(survivors, &kept));
@@ -214,10 +214,10 @@ impl Attempt<'_> {
             if is_planted(Bug::AppendTimeReplaced) {
                 part.appended_ms = self.rewrite.purpose.time_ms;
             }
-            parts.push(Old::Batch(part, true));
+            parts.push(OldPart::Batch(part, true));
         }
 
-        parts.sort_by_key(Old::offset);
+        parts.sort_by_key(OldPart::offset);
         Ok(parts)
     }
 
@@ -261,17 +261,17 @@ impl Attempt<'_> {
 }
 
 impl Writer<'_> {
-    async fn add(&mut self, part: Old) -> Result<(), ApiError> {
+    async fn add(&mut self, part: OldPart) -> Result<(), ApiError> {
         let has_room = match &part {
-            Old::Batch(copy, _) => self.block.has_room(&copy.batch),
-            Old::Version(..) => self.block.has_room_for_version(),
+            OldPart::Batch(copy, _) => self.block.has_room(&copy.batch),
+            OldPart::Version(..) => self.block.has_room_for_version(),
         };
         if !has_room {
             self.flush(self.block.end()).await?;
         }
         match part {
-            Old::Batch(copy, _) => self.block.push(&copy),
-            Old::Version(stream, offset) => self.block.push_version(stream, offset),
+            OldPart::Batch(copy, _) => self.block.push(&copy),
+            OldPart::Version(stream, offset) => self.block.push_version(stream, offset),
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The progress of the search for the messages that one subscription's filter doesn't match.
 #[derive(Clone)]
-pub(super) struct Unwanted {
+pub(super) struct FilterSearch {
     /// The source text of `filter`. A change of the text restarts the search.
     pub(super) text: String,
     filter: Arc<Filter>,
@@ -48,7 +48,7 @@ struct LaneResults {
     unmatched: OffsetSet,
 }
 
-impl Unwanted {
+impl FilterSearch {
     /// The results of the search, as sets of offsets that the subscription skips.
     pub(super) fn results(&self) -> impl Iterator<Item = OffsetFilter> {
         let in_lanes = self.in_lanes.unmatched.last().map(|last| OffsetFilter {
@@ -110,7 +110,7 @@ impl LedPartition<'_> {
     /// `began` wasn't enough to evaluate the filters. The results so far stay in `searches` for the next call.
     pub(super) async fn needed_of(
         &self,
-        searches: &mut BTreeMap<SubscriptionId, Unwanted>,
+        searches: &mut BTreeMap<SubscriptionId, FilterSearch>,
         holders: &[Holder],
         positions: &[Position],
         began: Instant,
@@ -158,7 +158,7 @@ impl LedPartition<'_> {
     /// first message that matches.
     pub(super) async fn search_unwanted(
         &self,
-        searches: &mut BTreeMap<SubscriptionId, Unwanted>,
+        searches: &mut BTreeMap<SubscriptionId, FilterSearch>,
         filtered: Vec<(SubscriptionId, &str, Offset)>,
         end: Offset,
     ) -> Result<(), ApiError> {
@@ -179,10 +179,10 @@ impl LedPartition<'_> {
             let known = known.filter(|it| (it.range.start..=it.range.end).contains(&first));
             let mut unmatched = known.unwrap_or(OffsetFilter { range: first..first, ..OffsetFilter::default() });
             unmatched.trim_to(if is_queue { log_start } else { first });
-            searches.insert(id, Unwanted { text: text.to_owned(), filter, unmatched, in_lanes });
+            searches.insert(id, FilterSearch { text: text.to_owned(), filter, unmatched, in_lanes });
         }
 
-        let goes_on = |search: &Unwanted| is_queue || search.unmatched.listed.is_empty();
+        let goes_on = |search: &FilterSearch| is_queue || search.unmatched.listed.is_empty();
         let began = Instant::now();
         let partition = Partition::of(&self.topic, self.id.index)?;
         // The search that is furthest behind goes first, because it keeps the most messages from being freed.

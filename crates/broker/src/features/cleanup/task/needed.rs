@@ -15,7 +15,7 @@ use quorate_model::{Offset, PartitionMachine, SubscriptionId};
 use quorate_proto::catalog::Snapshot as StoredSnapshot;
 use tokio::time::Instant;
 
-use super::filtered::Unwanted;
+use super::filtered::FilterSearch;
 use super::{CleanupState, LedPartition};
 use crate::access::links::is_snapshot_revoked;
 use crate::features::cleanup::engine::Blocker;
@@ -55,7 +55,7 @@ pub(super) struct Holder {
 /// A search for the oldest needed message with a delay. The lanes of such messages are ordered by delivery time, so the
 /// message with the lowest offset may be anywhere in them.
 #[derive(Clone)]
-pub(super) struct Needed {
+pub(super) struct DelayedSearch {
     /// The number of seeks and the holders for which the search is valid. While both are unchanged, a settled message
     /// can't become needed again.
     valid_for: (u64, HolderKeys),
@@ -195,7 +195,7 @@ impl LedPartition<'_> {
         let searched_end = state.unwanted.values().map(|it| it.unmatched.range.end).fold(stable, Offset::min);
         for holder in &mut holders {
             let search = holder.subscription.as_ref().and_then(|(id, _)| state.unwanted.get(id));
-            holder.unwanted.extend(search.into_iter().flat_map(Unwanted::results).map(Arc::new));
+            holder.unwanted.extend(search.into_iter().flat_map(FilterSearch::results).map(Arc::new));
         }
 
         // Find the lowest offset that any holder needs, in any lane.
@@ -265,7 +265,7 @@ impl LedPartition<'_> {
         let valid_for = (seeks, keys_of(holders));
         let is_kept = |offset: Offset| offset >= log.start && !self.group.is_deleted(offset);
 
-        let result = |search: &Needed| match search.oldest {
+        let result = |search: &DelayedSearch| match search.oldest {
             _ if !search.rest.is_empty() => search.earlier,
             Some((position, holder)) if position.offset() < search.end => (position.offset(), Some(holder)),
             _ => (search.end, None),
@@ -285,7 +285,7 @@ impl LedPartition<'_> {
             {
                 return Ok(result(&search));
             }
-            done => Needed {
+            done => DelayedSearch {
                 earlier: done.as_ref().map_or((log.start, None), result),
                 valid_for,
                 end: log.end,

@@ -15,7 +15,7 @@ use tracing::debug;
 use super::freeing::Unneeded;
 use super::needed::Settled;
 use super::queue_plan::{END, FirstKept, QueueStep, RemovalTimes};
-use super::unhandled::Kept;
+use super::unhandled::KeptJobs;
 use super::usage::Usage;
 use super::{CleanupState, LedPartition};
 use crate::delivery::dispatch::Dispatch;
@@ -60,7 +60,7 @@ impl LedPartition<'_> {
         let usage = if cleanup.is_queue { Some(self.usage(state, &settled).await?) } else { None };
         let kept = match &usage {
             Some(usage) => self.review_jobs(state, usage, times.old_ms, finished_ms).await?,
-            None => Kept::default(),
+            None => KeptJobs::default(),
         };
         let mut first = kept.first_offsets(settled.offset);
         self.note_settled(&settled, (first.deliverable(), settled.seeks, begun)).await;
@@ -105,7 +105,14 @@ impl LedPartition<'_> {
 
     /// Exempts the messages that nobody needs from the queue's limits. `stuck_bytes` is the size of the unneeded
     /// messages that the last period couldn't free, because the topic allows no rewrite.
-    fn exempt_unneeded(&self, step: QueueStep, first: FirstKept, usage: Option<&Usage>, kept: &Kept, stuck_bytes: u64) {
+    fn exempt_unneeded(
+        &self,
+        step: QueueStep,
+        first: FirstKept,
+        usage: Option<&Usage>,
+        kept: &KeptJobs,
+        stuck_bytes: u64,
+    ) {
         // Messages that a Pub/Sub subscription retains must count, or nothing would limit them.
         if self.acknowledged_retention_of_subscriptions_ms() > 0 {
             let end = if let QueueStep::WaitForDeduplication(end) = step { end } else { Offset::ZERO };

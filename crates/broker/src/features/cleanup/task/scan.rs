@@ -48,7 +48,7 @@ pub(super) struct Attempt<'a> {
 }
 
 /// A part of the old log.
-pub(super) enum Old {
+pub(super) enum OldPart {
     /// A batch, and whether its `released_ms` is set.
     Batch(CopiedBatch, bool),
     /// The version of a stream whose last event was removed: the offset that this event had.
@@ -62,13 +62,13 @@ pub(super) struct Scan<'a> {
     /// The part of the step's progress that this scan covers, within 0 to 1. A step may need several scans.
     share: Range<f64>,
     next: Offset,
-    ready: VecDeque<Old>,
+    ready: VecDeque<OldPart>,
     rate_limiter: RateLimiter,
     /// The work since other tasks last ran, in records. Each batch counts as 16 more.
     unyielded: usize,
 }
 
-impl Old {
+impl OldPart {
     pub(super) fn offset(&self) -> Offset {
         match self {
             Self::Batch(copy, _) => copy.base_offset,
@@ -115,12 +115,12 @@ impl<'a> Attempt<'a> {
 
 impl Scan<'_> {
     /// The next part; `None` at the rewrite's end. Skips what retention removes meanwhile.
-    pub(super) async fn next(&mut self) -> Result<Option<Old>, ApiError> {
+    pub(super) async fn next(&mut self) -> Result<Option<OldPart>, ApiError> {
         while self.ready.is_empty() && self.next < self.attempt.rewrite.end {
             self.read().await?;
         }
         let old = self.ready.pop_front();
-        if let Some(Old::Batch(copy, _)) = &old {
+        if let Some(OldPart::Batch(copy, _)) = &old {
             self.unyielded += 16 + copy.batch.header().count as usize;
             if self.unyielded >= RECORDS_PER_TURN {
                 self.unyielded = 0;
@@ -155,11 +155,13 @@ impl Scan<'_> {
             Ok(Piece::Block(block)) => {
                 self.next = block.summary.offsets.end;
                 let batches = block.batches().map_err(|error| corrupt(from, &error.to_string()))?;
-                parts.extend(batches.into_iter().filter(|it| it.offsets().end > from).map(|it| Old::Batch(it, true)));
                 parts.extend(
-                    block.versions.into_iter().filter(|(_, at)| *at >= from).map(|(key, at)| Old::Version(key, at)),
+                    batches.into_iter().filter(|it| it.offsets().end > from).map(|it| OldPart::Batch(it, true)),
                 );
-                parts.sort_by_key(Old::offset);
+                parts.extend(
+                    block.versions.into_iter().filter(|(_, at)| *at >= from).map(|(key, at)| OldPart::Version(key, at)),
+                );
+                parts.sort_by_key(OldPart::offset);
             }
             Ok(Piece::Batches(batches)) => {
                 self.next =
@@ -169,13 +171,13 @@ impl Scan<'_> {
                     let appended_ms = stored.appended_ms;
                     let batch = RecordBatch::decode(stored.batch, led.id)
                         .map_err(|error| corrupt(base_offset, &error.to_string()))?;
-                    parts.push(Old::Batch(CopiedBatch { base_offset, appended_ms, released_ms: 0, batch }, false));
+                    parts.push(OldPart::Batch(CopiedBatch { base_offset, appended_ms, released_ms: 0, batch }, false));
                 }
             }
         }
 
         parts.retain(|part| part.offset() < rewrite.end);
-        let bytes = |part: &Old| if let Old::Batch(copy, _) = part { copy.batch.len_bytes() as u64 } else { 0 };
+        let bytes = |part: &OldPart| if let OldPart::Batch(copy, _) = part { copy.batch.len_bytes() as u64 } else { 0 };
         self.attempt.pacer.uncharged(self.rate_limiter.spend(parts.iter().map(bytes).sum())).await;
         self.attempt.pace().await;
         self.ready = parts.into();

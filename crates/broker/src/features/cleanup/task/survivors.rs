@@ -10,7 +10,7 @@ use quorate_model::sabotage::{Bug, is_planted};
 use roaring::RoaringTreemap;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use super::scan::{Attempt, Old};
+use super::scan::{Attempt, OldPart};
 use crate::platform::error::ApiError;
 use crate::routing::batch_parts::corrupt;
 
@@ -142,7 +142,7 @@ impl Attempt<'_> {
             let mut scan = self.scan("reading", key_range.place(), self.start);
             let mut last = None;
             while let Some(old) = scan.next().await? {
-                let Old::Batch(copy, _) = old else { continue };
+                let OldPart::Batch(copy, _) = old else { continue };
                 for (offset, CompactionKey { key, is_tombstone }) in self.readable_keys(&copy)? {
                     last = Some(offset.get());
                     let Some(key) = key else {

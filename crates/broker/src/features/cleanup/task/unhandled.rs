@@ -26,7 +26,7 @@ const WARNING_PAUSE: Duration = Duration::from_secs(600);
 
 /// The messages of a queue that no subscription needs, and that stay nevertheless.
 #[derive(Default)]
-pub(super) struct Kept {
+pub(super) struct KeptJobs {
     /// The unhandled jobs that haven't been reported for long enough yet, or that the topic keeps for good.
     pub(super) unhandled: OffsetSet,
     /// The dead-lettered jobs that can still be redriven.
@@ -37,7 +37,7 @@ pub(super) struct Kept {
     pub(super) counted: OffsetSet,
 }
 
-impl Kept {
+impl KeptJobs {
     /// The oldest message of each kind, together with the settled offset. The result has no hold of an export yet.
     pub(super) fn first_offsets(&self, settled: Offset) -> FirstKept {
         FirstKept {
@@ -180,15 +180,15 @@ impl LedPartition<'_> {
         usage: &Usage,
         old_ms: u64,
         retention_ms: u64,
-    ) -> Result<Kept, ApiError> {
+    ) -> Result<KeptJobs, ApiError> {
         // The record is read after the positions, so a job that is acknowledged in between isn't unhandled.
         let Some(handled) = self.handled() else {
-            return Ok(Kept { counted: usage.needed.clone(), ..Kept::default() });
+            return Ok(KeptJobs { counted: usage.needed.clone(), ..KeptJobs::default() });
         };
         let unneeded = usage.present.clone().without(&usage.needed);
         if !handled.is_confirmed() && !self.is_copy() {
             // Any of these jobs may turn out to be unhandled.
-            return Ok(Kept { unhandled: unneeded, counted: usage.needed.clone(), ..Kept::default() });
+            return Ok(KeptJobs { unhandled: unneeded, counted: usage.needed.clone(), ..KeptJobs::default() });
         }
 
         let unhandled = handled.unhandled_of(unneeded.clone());
@@ -220,7 +220,7 @@ impl LedPartition<'_> {
 
         let mut failed = handled.failed.selected(|time_ms| time_ms > old_ms);
         failed &= &unneeded;
-        Ok(Kept { unhandled, failed, finished, counted })
+        Ok(KeptJobs { unhandled, failed, finished, counted })
     }
 
     /// Selects the unhandled jobs that stay, which are those announced less than `kept_ms` ago. If they exceed

@@ -14,7 +14,7 @@ use quorate_model::partition::subscription::{Lane, LanePosition, Lost, Position,
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{BatchError, Offset, PartitionMachine, RecordBatch};
 
-use super::scan::{Attempt, Old};
+use super::scan::{Attempt, OldPart};
 use super::survivors::KeyHashRange;
 use crate::platform::error::ApiError;
 use crate::routing::batch_parts::corrupt;
@@ -50,14 +50,14 @@ struct Pass<'a> {
 }
 
 /// Why a pass has ended early.
-enum Stop {
+enum PassError {
     Wrong(String),
     /// The map of keys was full at this offset.
     Full(Offset),
     Failed(ApiError),
 }
 
-impl From<ApiError> for Stop {
+impl From<ApiError> for PassError {
     fn from(error: ApiError) -> Self {
         Self::Failed(error)
     }
@@ -74,11 +74,11 @@ impl Attempt<'_> {
                 Ok(()) => {}
                 // While a bug is planted, wrong copies pass this check, so that the tests can show that they find the
                 // bug too. The exception is a bug that clients can't see, which only this check can find.
-                Err(Stop::Wrong(_)) if Bug::ALL.into_iter().any(is_planted) && !is_planted(Bug::AppendTimeReplaced) => {
-                }
-                Err(Stop::Wrong(why)) => return Ok(Verdict::Wrong(why)),
-                Err(Stop::Failed(error)) => return Err(error),
-                Err(Stop::Full(offset)) => {
+                Err(PassError::Wrong(_))
+                    if Bug::ALL.into_iter().any(is_planted) && !is_planted(Bug::AppendTimeReplaced) => {}
+                Err(PassError::Wrong(why)) => return Ok(Verdict::Wrong(why)),
+                Err(PassError::Failed(error)) => return Err(error),
+                Err(PassError::Full(offset)) => {
                     key_range.iter_mut().for_each(|key_range| key_range.narrow(self.share_before(offset)));
                     continue;
                 }
@@ -108,7 +108,7 @@ impl Attempt<'_> {
 }
 
 impl Pass<'_> {
-    async fn run(&mut self, key_range: &mut Option<KeyHashRange>) -> Result<(), Stop> {
+    async fn run(&mut self, key_range: &mut Option<KeyHashRange>) -> Result<(), PassError> {
         let attempt = self.attempt;
         let end = self.attempt.rewrite.end;
         let mut scan =
@@ -116,21 +116,21 @@ impl Pass<'_> {
 
         while let Some(old) = scan.next().await? {
             match old {
-                Old::Batch(old, _) => {
+                OldPart::Batch(old, _) => {
                     let copies = self.copies_before(old.base_offset, old.offsets().end).await?;
                     if self.is_first {
                         self.compare(&old, &copies).await?;
                     }
                     self.account(&old, &copies, key_range.as_mut())?;
                 }
-                Old::Version(stream, offset) => {
+                OldPart::Version(stream, offset) => {
                     let copies = self.copies_before(offset, offset.next()).await?;
                     if !copies.is_empty()
                         || (self.is_first
                             && !self.has_version(stream, offset)
                             && attempt.is_version(stream, offset).await?)
                     {
-                        return Err(Stop::Wrong(format!(
+                        return Err(PassError::Wrong(format!(
                             "the version of the stream that ends at offset {offset} has changed"
                         )));
                     }
@@ -145,7 +145,7 @@ impl Pass<'_> {
             key_range.iter().flat_map(KeyHashRange::values).filter(|it| *it != ACCOUNTED_FOR).map(Offset::new);
         let last = self.last.filter(|(_, is_copied)| !is_copied).map(|(offset, _)| offset);
         if let Some(offset) = missing.chain(last).find(|offset| *offset >= log_start) {
-            return Err(Stop::Wrong(format!("the record at offset {offset} is missing, and nothing replaces it")));
+            return Err(PassError::Wrong(format!("the record at offset {offset} is missing, and nothing replaces it")));
         }
         // The log's last record is never removed. If it is a tombstone, its expiry must not make a compaction due.
         self.tombstones.first_kept = self.tombstones.first_kept.filter(|first| Some((*first, true)) != self.last);
@@ -153,7 +153,7 @@ impl Pass<'_> {
     }
 
     /// Takes the copies that begin before `end`. Fails if one begins before `start`, where the old log has no record.
-    async fn copies_before(&mut self, start: Offset, end: Offset) -> Result<Vec<CopiedBatch>, Stop> {
+    async fn copies_before(&mut self, start: Offset, end: Offset) -> Result<Vec<CopiedBatch>, PassError> {
         let led = self.attempt.led;
         let copies = &mut self.copies;
         copies.versions = copies.versions.split_off(&(start, StreamKey(0)));
@@ -165,7 +165,7 @@ impl Pass<'_> {
                 if copy.base_offset >= start {
                     taken.push(copy);
                 } else if copy.offsets().end > led.look(PartitionMachine::log_start) {
-                    return Err(Stop::Wrong(format!("the old log has no record at offset {}", copy.base_offset)));
+                    return Err(PassError::Wrong(format!("the old log has no record at offset {}", copy.base_offset)));
                 }
             }
             if copies.next >= end {
@@ -176,7 +176,7 @@ impl Pass<'_> {
                 self.attempt.check_running()?;
                 return Ok(taken);
             };
-            copies.batches.extend(block.batches().map_err(|error| Stop::Wrong(error.to_string()))?);
+            copies.batches.extend(block.batches().map_err(|error| PassError::Wrong(error.to_string()))?);
             copies.versions.extend(block.versions.iter().map(|(stream, offset)| (*offset, *stream)));
             copies.next = block.summary.offsets.end;
         }
@@ -188,7 +188,7 @@ impl Pass<'_> {
 
     /// Checks that the copies have the records and times of the old batch, and no deleted or aborted record. Also
     /// checks that each stream whose last event is left out keeps its version.
-    async fn compare(&self, old: &CopiedBatch, copies: &[CopiedBatch]) -> Result<(), Stop> {
+    async fn compare(&self, old: &CopiedBatch, copies: &[CopiedBatch]) -> Result<(), PassError> {
         let attempt = self.attempt;
         let led = self.attempt.led;
         let content = |batch: &RecordBatch| -> Result<Vec<_>, BatchError> {
@@ -212,13 +212,13 @@ impl Pass<'_> {
                 || copy.appended_ms != old.appended_ms
                 || copy.batch.header().is_kafka != old.batch.header().is_kafka
             {
-                return Err(Stop::Wrong(format!("the copy at offset {at} differs from its original")));
+                return Err(PassError::Wrong(format!("the copy at offset {at} differs from its original")));
             }
 
             let is_hidden = led.group.kept(offsets.clone()) != [offsets];
             let (deletions, log_start) = led.look(|machine| (machine.deleted().deletions(), machine.log_start()));
             if is_hidden && at >= log_start && (deletions == attempt.rewrite.deletions || led.group.is_aborted(at)) {
-                return Err(Stop::Wrong(format!("the copy at offset {at} has a deleted or aborted record")));
+                return Err(PassError::Wrong(format!("the copy at offset {at} has a deleted or aborted record")));
             }
         }
 
@@ -226,7 +226,7 @@ impl Pass<'_> {
         let erased = attempt.erased_versions(old, &old.offsets(), &copied).await?;
         match erased.into_iter().find(|(stream, offset)| !self.has_version(*stream, *offset)) {
             Some((_, offset)) => {
-                Err(Stop::Wrong(format!("the stream that ends at offset {offset} has lost its version")))
+                Err(PassError::Wrong(format!("the stream that ends at offset {offset} has lost its version")))
             }
             None => Ok(()),
         }
@@ -239,7 +239,7 @@ impl Pass<'_> {
         old: &CopiedBatch,
         copies: &[CopiedBatch],
         key_range: Option<&mut KeyHashRange>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), PassError> {
         let is_copied = |offset: Offset| {
             copies
                 .get(copies.partition_point(|it| it.offsets().end <= offset))
@@ -249,7 +249,7 @@ impl Pass<'_> {
         let tombstones_before = self.attempt.rewrite.purpose.tombstones_before;
         let missing = |offset| match offset < led.look(PartitionMachine::log_start) {
             true => Ok(()),
-            false => Err(Stop::Wrong(format!("the record at offset {offset} is missing"))),
+            false => Err(PassError::Wrong(format!("the record at offset {offset} is missing"))),
         };
 
         // Without a compaction, only the messages that a queue has freed may be missing.
@@ -277,7 +277,7 @@ impl Pass<'_> {
 
             let has_expired = is_tombstone && offset < tombstones_before;
             if !key_range.set(&key, if is_copied || has_expired { ACCOUNTED_FOR } else { offset.get() }) {
-                return Err(Stop::Full(offset));
+                return Err(PassError::Full(offset));
             }
             if is_tombstone && is_copied {
                 self.tombstones.first_kept.get_or_insert(offset);

@@ -177,14 +177,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expression_matches_whole_names() {
+    fn subscription_regex_matches_only_whole_topic_names() {
         let regex = compile(r"(^orders-\d+)|audit").expect("valid");
         let names = ["orders-12", "audit", "orders-12x", "audits", "my-audit"];
         assert_eq!(names.map(|name| regex.is_match(name.as_bytes())), [true, true, false, false, false]);
     }
 
     #[test]
-    fn an_expression_is_refused_if_it_is_malformed_long_or_costly() {
+    fn subscription_regex_is_refused_if_it_is_malformed_long_or_costly() {
         assert!(compile(&"a".repeat(TEXT_BYTES_MAX)).is_ok());
         for (regex, cause) in [
             ("a)|(b", "unopened group"),

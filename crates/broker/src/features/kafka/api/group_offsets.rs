@@ -86,7 +86,7 @@ fn is_missing(error: &GroupError) -> bool {
 }
 
 /// The offset that a group has for a partition, and whether a transaction may still change it.
-type Stored = (Option<CommittedOffset>, bool);
+type StoredOffset = (Option<CommittedOffset>, bool);
 
 impl Session {
     /// Checks the permission, the partition and the metadata of each offset. Returns the offsets that pass, and the
@@ -262,7 +262,7 @@ fn stored(
     group: &str,
     member: Option<&(String, i32)>,
     wanted: Option<BTreeSet<PartitionId>>,
-) -> Result<BTreeMap<PartitionId, Stored>, GroupRejected> {
+) -> Result<BTreeMap<PartitionId, StoredOffset>, GroupRejected> {
     let Some(row) = coordinator.groups().get(group) else { return Ok(BTreeMap::new()) };
     if let Some((group, (member_id, epoch))) = row.consumer().zip(member) {
         group.check_fetch(member_id, *epoch)?;

@@ -15,7 +15,7 @@ use quorate_model::{NodeId, NodeInfo, Reason};
 use crate::features::kafka::engine::coordinator::groups::{
     CoordinatorKind, DescribedGroup, GroupError, JoinOutcome, ListedGroup,
 };
-use crate::features::kafka::engine::coordinator::{GroupKind, Led, share_groups};
+use crate::features::kafka::engine::coordinator::{GroupKind, LedCoordinator, share_groups};
 use crate::platform::error::ApiError;
 use crate::routing::router::LEADER_POLL;
 use crate::session::{Admission, Session};
@@ -55,7 +55,7 @@ impl Session {
 
     /// Admits a request of a group's member, and returns the group's coordinator if it is on this node. No quota
     /// refuses the request, because a member without heartbeats would lose its partitions.
-    pub(super) async fn group_coordinator(&self, group: &str) -> Result<Arc<Led>, ApiError> {
+    pub(super) async fn group_coordinator(&self, group: &str) -> Result<Arc<LedCoordinator>, ApiError> {
         if check_group_id(group).is_err() {
             let expected = format!("1 to {GROUP_ID_BYTES_MAX} bytes");
             return Err(ApiError::invalid(Reason::InvalidArgument, "length of the group id", &group.len(), &expected));
@@ -64,12 +64,20 @@ impl Session {
     }
 
     /// Like [`Session::group_coordinator`], but it requires the given permission on the group.
-    pub(super) async fn coordinator_with(&self, permission: Permission, group: &str) -> Result<Arc<Led>, GroupError> {
+    pub(super) async fn coordinator_with(
+        &self,
+        permission: Permission,
+        group: &str,
+    ) -> Result<Arc<LedCoordinator>, GroupError> {
         check_group_id(group)?;
         Ok(self.coordinator_for(permission, group).await?)
     }
 
-    pub(super) async fn coordinator_for(&self, permission: Permission, group: &str) -> Result<Arc<Led>, ApiError> {
+    pub(super) async fn coordinator_for(
+        &self,
+        permission: Permission,
+        group: &str,
+    ) -> Result<Arc<LedCoordinator>, ApiError> {
         let admission = Admission { exempt: true, ..Admission::default() };
         // A request may name many groups, so each group is admitted in a fork of the session.
         self.fork().enter(admission, &|needs| needs.on(permission, group)).await?;

@@ -25,7 +25,7 @@ use quorate_model::level::SHARE_GROUPS_LEVEL;
 use quorate_model::meta::share_groups::{ShareChange, ShareCommand};
 use quorate_model::{ClusterMap, MetaCommand, MetaReply, Reason};
 
-use crate::features::kafka::engine::coordinator::Led;
+use crate::features::kafka::engine::coordinator::LedCoordinator;
 use crate::platform::error::ApiError;
 use crate::session::Session;
 
@@ -53,7 +53,7 @@ impl Session {
     }
 
     /// Admits a request with a permission on a share group, and returns the coordinator if it is on this node.
-    async fn share_coordinator(&self, permission: Permission, group: &str) -> Result<Arc<Led>, ApiError> {
+    async fn share_coordinator(&self, permission: Permission, group: &str) -> Result<Arc<LedCoordinator>, ApiError> {
         self.check_share_group(group)?;
         self.coordinator_for(permission, group).await
     }

@@ -13,7 +13,7 @@ use quorate_model::coordinator::transactions::{ID_BYTES_MAX, Outcome, Refusal, T
 use quorate_model::coordinator::{Committer, CoordinatorCommand, OffsetCommit};
 use quorate_model::partition::kafka_transactions::{InTransaction, Producer};
 
-use crate::features::kafka::engine::coordinator::Led;
+use crate::features::kafka::engine::coordinator::LedCoordinator;
 use crate::features::kafka::engine::coordinator::groups::{GroupError, TopicOffset};
 use crate::features::kafka::engine::coordinator::transactions::{fresh_producer_id, transaction_reply};
 use crate::platform::error::ApiError;
@@ -237,7 +237,7 @@ impl Session {
     /// Commits a command. If the id's last transaction is still ending, waits for that and tries once more.
     async fn after_ending(
         &self,
-        led: &Led,
+        led: &LedCoordinator,
         id: &str,
         command: TransactionCommand,
     ) -> Result<Outcome, TransactionError> {
@@ -249,7 +249,7 @@ impl Session {
         self.transact(led, command).await
     }
 
-    async fn transact(&self, led: &Led, command: TransactionCommand) -> Result<Outcome, TransactionError> {
+    async fn transact(&self, led: &LedCoordinator, command: TransactionCommand) -> Result<Outcome, TransactionError> {
         let reply = self.deadline.limit(led.transact(command)).await.unwrap_or_else(|_| Err(ApiError::expired()));
         Ok(reply.map_err(TransactionError::Api)??)
     }
@@ -259,7 +259,7 @@ impl Session {
         id: &str,
         permission: Permission,
         exempt: bool,
-    ) -> Result<Arc<Led>, TransactionError> {
+    ) -> Result<Arc<LedCoordinator>, TransactionError> {
         self.require_transactional_id(id, permission, exempt).await?;
         self.broker.kafka.coordinators.local(id, self.deadline).await.map_err(TransactionError::Api)
     }

@@ -48,7 +48,7 @@ use crate::routing::map::LeadersMaps;
 use crate::routing::router::Routing;
 
 pub(crate) use self::kinds::GroupKind;
-pub(crate) use self::led::Led;
+pub(crate) use self::led::LedCoordinator;
 
 /// How often a coordinator checks that it still leads and reaches a majority. It is also the pause before a failed step
 /// is repeated.
@@ -58,7 +58,7 @@ const CHECK_PERIOD: Duration = Duration::from_millis(500);
 pub(crate) struct Coordinators {
     cluster: Arc<Cluster>,
     /// The coordinators that run on this node, by the index of their partition.
-    led: watch::Sender<BTreeMap<u32, Arc<Led>>>,
+    led: watch::Sender<BTreeMap<u32, Arc<LedCoordinator>>>,
     /// Locked while this node creates the topic `_quorate.groups`, so that concurrent requests create it only once.
     creating: tokio::sync::Mutex<()>,
 }
@@ -100,7 +100,7 @@ impl Coordinators {
     }
 
     /// The coordinator of a group or a transactional id, if it is on this node.
-    pub(crate) async fn local(&self, id: &str, deadline: Deadline) -> Result<Arc<Led>, ApiError> {
+    pub(crate) async fn local(&self, id: &str, deadline: Deadline) -> Result<Arc<LedCoordinator>, ApiError> {
         let partition = partition_in(&self.cluster.map.current(), partition_of(id));
         self.local_partition(&partition.ok_or_else(|| ApiError::no_leader(GROUPS_TOPIC))?, deadline).await
     }
@@ -111,7 +111,7 @@ impl Coordinators {
         &self,
         partition: &Partition,
         deadline: Deadline,
-    ) -> Result<Arc<Led>, ApiError> {
+    ) -> Result<Arc<LedCoordinator>, ApiError> {
         let mut all = self.led.subscribe();
         let deadline = deadline.for_election();
         loop {
@@ -131,7 +131,7 @@ impl Coordinators {
     }
 
     /// The coordinators on this node that are ready.
-    pub(crate) fn led(&self) -> Vec<Arc<Led>> {
+    pub(crate) fn led(&self) -> Vec<Arc<LedCoordinator>> {
         self.led.borrow().values().filter(|led| led.is_current()).cloned().collect()
     }
 
@@ -195,7 +195,7 @@ impl Coordinators {
     async fn lead(&self, partition: Partition, group: RaftGroup) {
         let index = partition.id.index;
         let mut leadership = group.watch_leadership();
-        let (led, proposals) = Led::new(Arc::clone(&self.cluster), partition, group);
+        let (led, proposals) = LedCoordinator::new(Arc::clone(&self.cluster), partition, group);
         if led.group.read_barrier().await.is_err() || !led.is_current() {
             let _ = tokio::time::timeout(CHECK_PERIOD, leadership.changed()).await;
             return;
@@ -203,7 +203,7 @@ impl Coordinators {
         // The guard cancels `ended`, and so fails the waiting requests, even if this future is dropped.
         let _ending = led.ended.clone().drop_guard();
         classic::load(&led);
-        let _listed = Listed::new(&self.led, index, &led);
+        let _listed = ListEntry::new(&self.led, index, &led);
         let lasting = async {
             while led.is_current() {
                 let _ = tokio::time::timeout(CHECK_PERIOD, leadership.changed()).await;
@@ -223,19 +223,19 @@ impl Coordinators {
 
 /// Keeps a coordinator in the node's list until it is dropped. The entry must also go when the task is cancelled, or
 /// the list would keep the replica of a stopped node open.
-struct Listed<'a> {
-    all: &'a watch::Sender<BTreeMap<u32, Arc<Led>>>,
+struct ListEntry<'a> {
+    all: &'a watch::Sender<BTreeMap<u32, Arc<LedCoordinator>>>,
     index: u32,
 }
 
-impl<'a> Listed<'a> {
-    fn new(all: &'a watch::Sender<BTreeMap<u32, Arc<Led>>>, index: u32, led: &Arc<Led>) -> Self {
+impl<'a> ListEntry<'a> {
+    fn new(all: &'a watch::Sender<BTreeMap<u32, Arc<LedCoordinator>>>, index: u32, led: &Arc<LedCoordinator>) -> Self {
         all.send_modify(|all| _ = all.insert(index, Arc::clone(led)));
         Self { all, index }
     }
 }
 
-impl Drop for Listed<'_> {
+impl Drop for ListEntry<'_> {
     fn drop(&mut self) {
         self.all.send_modify(|all| _ = all.remove(&self.index));
     }

@@ -23,7 +23,7 @@ use crate::routing::retained::Retained;
 /// The memory of a session apart from its key, of each of its partitions, and of each held record.
 const SESSION_BYTES: usize = 2_048;
 const PARTITION_BYTES: usize = 32;
-const HELD_BYTES: usize = 2 * size_of::<((PartitionId, Offset), Held)>();
+const HELD_BYTES: usize = 2 * size_of::<((PartitionId, Offset), HeldRecord)>();
 
 /// The number of held records for which a session always has memory reserved, so that its member still gets records
 /// while the node has no memory left.
@@ -54,7 +54,7 @@ pub(crate) struct ShareSession {
 
 /// A record that was sent, and is neither acknowledged nor past its ack deadline.
 #[derive(Clone, Copy)]
-pub(crate) struct Held {
+pub(crate) struct HeldRecord {
     pub(crate) ack_id: AckId,
     /// The record's ack deadline.
     pub(crate) until: Instant,
@@ -77,7 +77,7 @@ pub(crate) struct SessionState {
     /// Whether the last fetch has found a record that goes alone. The next fetch then takes only one record.
     pub(crate) expects_alone: bool,
     partitions: BTreeSet<PartitionId>,
-    held: BTreeMap<(PartitionId, Offset), Held>,
+    held: BTreeMap<(PartitionId, Offset), HeldRecord>,
     /// No held record expires before this time.
     first_expiry: Option<Instant>,
     /// The last record that was sent alone.
@@ -201,7 +201,7 @@ impl SessionState {
     }
 
     /// Records a delivery, or a new deadline for it.
-    pub(crate) fn hold(&mut self, held: Held) {
+    pub(crate) fn hold(&mut self, held: HeldRecord) {
         self.first_expiry = Some(self.first_expiry.map_or(held.until, |first| first.min(held.until)));
         let place = (held.ack_id.partition, held.ack_id.position.offset());
         let is_renewal = self.held.insert(place, held).is_some_and(|earlier| earlier.ack_id == held.ack_id);
@@ -209,7 +209,11 @@ impl SessionState {
     }
 
     /// The held records among these offsets.
-    pub(crate) fn held(&self, partition: PartitionId, offsets: &RangeInclusive<Offset>) -> impl Iterator<Item = Held> {
+    pub(crate) fn held(
+        &self,
+        partition: PartitionId,
+        offsets: &RangeInclusive<Offset>,
+    ) -> impl Iterator<Item = HeldRecord> {
         self.held.range((partition, *offsets.start())..=(partition, *offsets.end())).map(|(_, held)| *held)
     }
 

@@ -30,14 +30,14 @@ pub(crate) enum TierBlocker {
 }
 
 #[derive(Clone, Default)]
-struct Found {
+struct TierFindings {
     blocked: Option<(TierBlocker, Instant)>,
     damage: Vec<String>,
 }
 
 /// The blocker and the damage of each partition that has a tier worker on this node.
 #[derive(Default)]
-pub(crate) struct TierStatuses(Mutex<BTreeMap<GroupId, Found>>);
+pub(crate) struct TierStatuses(Mutex<BTreeMap<GroupId, TierFindings>>);
 
 impl TierBlocker {
     fn kind(&self) -> &'static str {
@@ -73,7 +73,7 @@ impl TierStatuses {
 
     /// The status of a led partition; `None` if it has no objects, and its topic no local retention.
     pub(crate) fn of(&self, group: &RaftGroup, has_local_retention: bool) -> Option<v1::TierStatus> {
-        let Found { blocked, damage } = self.0.lock().get(&group.id()).cloned().unwrap_or_default();
+        let TierFindings { blocked, damage } = self.0.lock().get(&group.id()).cloned().unwrap_or_default();
         let (blocker, since) = blocked.unzip();
         group.look(|machine| {
             let manifest = machine.tier().manifest.as_ref();

@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_read_leaves_space_for_one_batch_or_half_of_the_limit() {
+    fn first_read_of_a_fetch_leaves_space_for_one_batch_but_takes_at_least_half_of_the_limit() {
         let newest = |accepted, bytes| Some(IndexBlock { accepted, bytes, ..IndexBlock::empty(1, Offset::ZERO) });
         let blocks = [newest(0b1011, 300), newest(0b1, 900), newest(0b1, 5_000), newest(0, 0), None];
         assert_eq!(blocks.map(|block| first_read_bytes(1_000, block)), [900, 500, 500, 500, 500]);

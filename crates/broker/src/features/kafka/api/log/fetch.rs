@@ -73,7 +73,7 @@ pub(super) struct Cursor {
     /// The log's range and size when it was last read.
     pub(super) range: LogRange,
     pub(super) log_bytes: u64,
-    taken: Taken,
+    taken: TakenBatches,
     /// See [`FetchedLog::follower`].
     follower: Option<NodeId>,
     /// The replica's view of its leader at the last check.
@@ -82,7 +82,7 @@ pub(super) struct Cursor {
 
 /// One partition's part of a response.
 #[derive(Default)]
-struct Taken {
+struct TakenBatches {
     chunks: Vec<Bytes>,
     bytes: usize,
     messages: u64,
@@ -146,7 +146,7 @@ impl Session {
             let admitted = admission.admit(&log, Permission::TopicsRead).await;
             cursors.push(admitted.map(|(group, meters)| {
                 let range = LogRange::now(&group);
-                let taken = Taken::default();
+                let taken = TakenBatches::default();
                 let follower = self.follower_for(&group, zone);
                 let leadership = group.leadership();
                 Cursor { log, group, meters, offset, bytes_max, range, log_bytes: 0, taken, follower, leadership }
@@ -162,7 +162,7 @@ impl Session {
             if response.lacks_memory {
                 let bytes = response.bytes;
                 drop(response);
-                cursors.iter_mut().flatten().for_each(|cursor| cursor.taken = Taken::default());
+                cursors.iter_mut().flatten().for_each(|cursor| cursor.taken = TakenBatches::default());
                 if self.await_memory(bytes, until).await {
                     continue;
                 }
@@ -175,7 +175,7 @@ impl Session {
             }
             // The records are dropped and later read again, so that a waiting fetch holds no memory.
             drop(response);
-            cursors.iter_mut().flatten().for_each(|cursor| cursor.taken = Taken::default());
+            cursors.iter_mut().flatten().for_each(|cursor| cursor.taken = TakenBatches::default());
             let growth = Growth { isolation: limits.isolation, bytes: missing as u64 };
             may_wait = self.wait_for_growth(&cursors, growth, until, interrupted.as_mut()).await == Wake::Changed;
             self.check_again(&mut cursors, &mut map_version, zone).await;

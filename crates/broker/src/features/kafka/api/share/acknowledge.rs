@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{ShareError, ShareRequest};
 use crate::delivery::dispatch::{AckAction, AckOutcome};
-use crate::features::kafka::engine::share_sessions::{Held, SessionState};
+use crate::features::kafka::engine::share_sessions::{HeldRecord, SessionState};
 use crate::platform::error::ApiError;
 use crate::session::Session;
 
@@ -54,7 +54,7 @@ pub struct AckBatch {
 /// The outcome of each partition's acknowledgements.
 pub type Acknowledgements = BTreeMap<PartitionId, Result<(), ShareError>>;
 
-type Actions = BTreeMap<(SubscriptionId, AckType), Vec<Held>>;
+type Actions = BTreeMap<(SubscriptionId, AckType), Vec<HeldRecord>>;
 
 impl Session {
     /// Settles records that a session holds. An acknowledgement of a record that isn't held fails its partition, but
@@ -94,7 +94,7 @@ impl Session {
         request: &ShareRequest,
         subscription: SubscriptionId,
         kind: AckType,
-        held: Vec<Held>,
+        held: Vec<HeldRecord>,
     ) -> BTreeMap<PartitionId, ShareError> {
         let all = |error: ShareError| held.iter().map(|it| (it.ack_id.partition, error.clone())).collect();
         let Some(subscription) = self.cluster.map.current().subscription_by_id(subscription).cloned() else {
@@ -130,7 +130,7 @@ impl Session {
             match (outcome, kind) {
                 (AckOutcome::Done, AckType::Renew) => {
                     let renewed = state.held(partition, &(offset..=offset)).next();
-                    renewed.into_iter().for_each(|held| state.hold(Held { until, ..held }));
+                    renewed.into_iter().for_each(|held| state.hold(HeldRecord { until, ..held }));
                 }
                 (AckOutcome::Done, _) => {}
                 (AckOutcome::Unknown, _) => _ = failures.insert(partition, ApiError::no_leader("the partition").into()),

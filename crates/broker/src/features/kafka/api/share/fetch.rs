@@ -26,7 +26,7 @@ use crate::delivery::dispatch::{
     ConsumerKind, Credit, CreditWindow, Delivery, DeliveryMemory, Event, PrefetchProgress, content_bytes,
 };
 use crate::features::kafka::api::log::selected;
-use crate::features::kafka::engine::share_sessions::Held;
+use crate::features::kafka::engine::share_sessions::HeldRecord;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{ACK_IDS_MAX, DELIVERIES_BYTES};
 use crate::platform::partition::Partition;
@@ -332,7 +332,7 @@ impl Session {
             let mut sent = Vec::with_capacity(offsets.len());
             for delivery in of_partition {
                 if offsets.get(sent.len()) == Some(&delivery.ack_id.position.offset()) {
-                    state.hold(Held {
+                    state.hold(HeldRecord {
                         ack_id: delivery.ack_id,
                         until,
                         sent: delivered_at,
@@ -412,7 +412,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pause_for_an_ack_grows_with_the_job_and_stays_within_its_limits() {
+    fn empty_share_fetch_pauses_for_half_the_time_that_its_member_has_held_a_record() {
         let pause_after = |held_ms: u64| ack_pause(Some(Duration::from_millis(held_ms)));
 
         assert_eq!([0, 10, 100, 4_000].map(pause_after), [ACK_PAUSE_MIN, Duration::from_millis(5), PAUSE, PAUSE]);

@@ -10,7 +10,7 @@ use quorate_model::limits::{NAME_BYTES_MAX, TOPICS_MAX};
 use quorate_model::{ClusterMap, Reason, RetryAdvice, TopicId, TopicState};
 
 use super::{ShareError, ShareMember, ShareMembers, check_length};
-use crate::features::kafka::engine::coordinator::{GroupKind, Led};
+use crate::features::kafka::engine::coordinator::{GroupKind, LedCoordinator};
 use crate::platform::error::ApiError;
 use crate::platform::limits::CONSUMER_NAME_BYTES_MAX;
 use crate::routing::retained::Retained;
@@ -114,7 +114,7 @@ impl Session {
     /// whether further topics still wait for their subscriptions.
     async fn assign(
         &self,
-        led: &Led,
+        led: &LedCoordinator,
         group: &str,
         names: &BTreeSet<String>,
     ) -> Result<(BTreeMap<TopicId, u32>, bool), ShareError> {

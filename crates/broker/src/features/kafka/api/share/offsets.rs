@@ -13,7 +13,7 @@ use quorate_proto::v1;
 
 use super::ShareError;
 use super::linking::linkable_subscription;
-use crate::features::kafka::engine::coordinator::Led;
+use crate::features::kafka::engine::coordinator::LedCoordinator;
 use crate::features::kafka::engine::coordinator::groups::GroupError;
 use crate::platform::error::ApiError;
 use crate::session::Session;
@@ -142,7 +142,7 @@ impl Session {
     /// Deletes a group that isn't in use, and its subscriptions. As in Kafka, its settings stay.
     pub(in crate::features::kafka::api) async fn delete_share_group(
         &self,
-        led: &Led,
+        led: &LedCoordinator,
         group: &str,
     ) -> Result<(), GroupError> {
         self.check_unused(led, group).await.map_err(|error| match error {
@@ -174,7 +174,7 @@ impl Session {
     }
 
     /// Fails if a group has members, or if another consumer uses one of its subscriptions.
-    async fn check_unused(&self, led: &Led, group: &str) -> Result<(), ShareError> {
+    async fn check_unused(&self, led: &LedCoordinator, group: &str) -> Result<(), ShareError> {
         self.check_no_members(led, group).await?;
         for subscription in self.share_subscriptions(group) {
             self.check_no_native_consumers(&subscription).await?;
@@ -201,7 +201,7 @@ impl Session {
 
     /// Fails if a group has members. Members aren't replicated, so a new coordinator first waits for the heartbeats of
     /// the members that its predecessor may have had.
-    async fn check_no_members(&self, led: &Led, group: &str) -> Result<(), ShareError> {
+    async fn check_no_members(&self, led: &LedCoordinator, group: &str) -> Result<(), ShareError> {
         let members = &led.share_groups;
         let is_older = self.share_subscriptions(group).iter().any(|it| it.created_ms < members.started_ms);
         if is_older && !members.has_members(group) {

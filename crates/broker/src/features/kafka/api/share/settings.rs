@@ -316,7 +316,7 @@ mod tests {
     use crate::platform::limits::{SHARE_HEARTBEAT, SHARE_MEMBER_TIMEOUT};
 
     #[test]
-    fn every_default_is_valid_and_the_fixed_times_are_those_of_the_coordinator() {
+    fn default_share_settings_are_valid_and_match_the_coordinators_heartbeat_and_timeout() {
         SHARE_SETTINGS.iter().for_each(|it| assert!(check(it.name, Some(it.default)).is_ok(), "{}", it.name));
         let fixed = ["share.heartbeat.interval.ms", "share.session.timeout.ms"];
         let times = fixed.map(|name| Duration::from_millis(GroupSettings::default().number(name).into()));
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_by_duration_counts_back_from_now() {
+    fn offset_reset_by_duration_starts_that_long_before_now() {
         let seconds = |text| match parse_start(text, 200_000_000) {
             Some(Position::Time(time)) => Some(time.seconds),
             _ => None,

@@ -16,7 +16,7 @@ use quorate_model::level::KAFKA_LIMITS_LEVEL;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::Led;
+use super::LedCoordinator;
 use crate::access::caller::{Caller, FairnessKey};
 
 /// For how long the measurement of a caller's use is reused. It is costly, because it visits all groups.
@@ -25,11 +25,11 @@ const MEASURED_FOR: Duration = Duration::from_secs(1);
 /// The recent measurements for the callers that have added to a nearly full coordinator.
 #[derive(Default)]
 pub(super) struct CoordinatorLimits {
-    measured: Mutex<BTreeMap<FairnessKey, Measured>>,
+    measured: Mutex<BTreeMap<FairnessKey, CallerMeasurement>>,
     refusals: Repeats,
 }
 
-struct Measured {
+struct CallerMeasurement {
     at: Instant,
     /// The size of all other callers' state.
     others: usize,
@@ -39,7 +39,7 @@ fn exceeds_share(own: usize, all: usize, limit: usize) -> bool {
     quorate_model::meta::caller_limits::exceeds_share(own as u64, all as u64, limit as u64)
 }
 
-impl Led {
+impl LedCoordinator {
     /// Refuses a change of a group that would take the caller beyond its limit. `growth` estimates the bytes that the
     /// change adds.
     pub(crate) fn check_caller_limit(
@@ -67,7 +67,7 @@ impl Led {
         let others = || self.look(|state| state.bytes() - state.groups().bytes_of(is_own));
         let known = measured
             .entry(caller.fairness_key(&map))
-            .or_insert_with(|| Measured { at: Instant::now(), others: others() });
+            .or_insert_with(|| CallerMeasurement { at: Instant::now(), others: others() });
         let own = all.saturating_sub(known.others);
         if !exceeds_share(own, all, STATE_BYTES_MAX) {
             return Ok(());

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::groups::GroupError;
-use super::{GroupKind, Led};
+use super::{GroupKind, LedCoordinator};
 
 /// JoinGroup is refused while the rebalancers of one coordinator have this size. They need a limit of their own,
 /// because joining members aren't in the replicated state yet.
@@ -40,19 +40,19 @@ pub(crate) struct SoftState {
 #[derive(Default)]
 struct State {
     /// The groups that have members, member ids that were offered to joining clients, or changes in flight.
-    groups: BTreeMap<String, Running>,
+    groups: BTreeMap<String, RunningGroup>,
     /// The time at which each group's rebalancer needs its next tick. Heartbeats don't update it, so a tick may come
     /// too early, which is harmless.
     timers: BTreeSet<(u64, String)>,
     /// The proposed changes, in the order in which they are applied.
     changes: VecDeque<Change>,
-    /// The last number that was used for a ticket or for [`Running::number`].
+    /// The last number that was used for a ticket or for [`RunningGroup::number`].
     last_number: u64,
     /// The size of all rebalancers.
     bytes: usize,
 }
 
-struct Running {
+struct RunningGroup {
     /// Distinguishes this rebalancer from earlier ones of the group.
     number: u64,
     rebalancer: Rebalancer,
@@ -115,8 +115,8 @@ impl SoftState {
     }
 }
 
-impl Led {
-    /// The name of a classic group's state, as Kafka's tools show it. May be called inside [`Led::look`].
+impl LedCoordinator {
+    /// The name of a classic group's state, as Kafka's tools show it. May be called inside [`LedCoordinator::look`].
     pub(crate) fn classic_state(&self, id: &str, group: &ClassicGroup) -> &'static str {
         let stored = if group.members.is_empty() { "Empty" } else { "Stable" };
         self.classic.look(id, Rebalancer::state_name).unwrap_or(stored)
@@ -243,7 +243,7 @@ impl Led {
         if let Ok(mut state) = self.running(id) {
             self.follow_rebalancer(&mut state, id);
         }
-        let Some(Running { waiting, held, .. }) = failed else { return };
+        let Some(RunningGroup { waiting, held, .. }) = failed else { return };
         for sender in waiting.into_values().chain(held.into_iter().flatten().map(|(sender, _)| sender)) {
             let _ = sender.send(Err(error.clone()));
         }
@@ -253,7 +253,7 @@ impl Led {
 impl State {
     fn start(&mut self, id: &str, stored: ClassicGroup, now_ms: u64) {
         self.last_number += 1;
-        let running = Running {
+        let running = RunningGroup {
             number: self.last_number,
             rebalancer: Rebalancer::new(stored, now_ms),
             waiting: BTreeMap::new(),
@@ -264,7 +264,7 @@ impl State {
         self.groups.insert(id.to_owned(), running);
     }
 
-    fn remove(&mut self, id: &str) -> Option<Running> {
+    fn remove(&mut self, id: &str) -> Option<RunningGroup> {
         let running = self.groups.remove(id)?;
         self.bytes -= running.bytes;
         if let Some(due_ms) = running.due_ms {
@@ -288,7 +288,7 @@ fn log(id: &str, change: &ClassicChange) {
 
 /// Starts a rebalancer for each stored group with members, which restarts their session timeouts. This must run before
 /// the coordinator takes requests.
-pub(super) fn load(led: &Led) {
+pub(super) fn load(led: &LedCoordinator) {
     let groups: Vec<(String, ClassicGroup)> = led.look(|coordinator| {
         let groups = coordinator.groups().iter().filter(|(_, group)| !group.is_empty());
         groups.filter_map(|(id, group)| Some((id.to_owned(), group.classic()?.clone()))).collect()
@@ -301,11 +301,11 @@ pub(super) fn load(led: &Led) {
 }
 
 /// Runs the timers, and follows the proposed changes. Never returns.
-pub(super) async fn run(led: &Led) {
+pub(super) async fn run(led: &LedCoordinator) {
     futures::future::join(run_timers(led), follow_changes(led)).await;
 }
 
-async fn run_timers(led: &Led) {
+async fn run_timers(led: &LedCoordinator) {
     let soft = &led.classic;
     loop {
         match tick_next(led) {
@@ -317,7 +317,7 @@ async fn run_timers(led: &Led) {
 }
 
 /// Ticks the first group if it is due. Returns the time until the next call, if any group has a timer.
-fn tick_next(led: &Led) -> Option<Duration> {
+fn tick_next(led: &LedCoordinator) -> Option<Duration> {
     let mut state = led.classic.lock();
     let now_ms = led.classic.now_ms();
     let (due_ms, id) = state.timers.first()?.clone();
@@ -328,7 +328,7 @@ fn tick_next(led: &Led) -> Option<Duration> {
     Some(Duration::from_millis(due_ms.saturating_sub(now_ms)))
 }
 
-async fn follow_changes(led: &Led) {
+async fn follow_changes(led: &LedCoordinator) {
     loop {
         let next = led.classic.lock().changes.pop_front();
         match next {

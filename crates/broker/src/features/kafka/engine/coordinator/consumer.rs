@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use self::timers::Timers;
-use super::Led;
+use super::LedCoordinator;
 use super::groups::GroupError;
 use crate::platform::background::report;
 use crate::platform::error::ApiError;
@@ -90,7 +90,7 @@ pub(crate) fn group_in(coordinator: &Coordinator, id: &str) -> ConsumerGroup {
     coordinator.groups().get(id).and_then(Group::consumer).cloned().unwrap_or_default()
 }
 
-impl Led {
+impl LedCoordinator {
     /// Serves a heartbeat. The caller must have passed a read barrier, and must have matched the member's regular
     /// expression against the topics of the map `matched_in`.
     pub(crate) async fn consumer_heartbeat(
@@ -159,7 +159,7 @@ impl Led {
 }
 
 /// Removes the members whose timers expire.
-pub(super) async fn run(led: &Arc<Led>) {
+pub(super) async fn run(led: &Arc<LedCoordinator>) {
     loop {
         led.look(|coordinator| {
             let active = coordinator.groups().iter().filter(|(_, it)| it.consumer().is_some_and(|it| !it.is_empty()));
@@ -175,7 +175,7 @@ pub(super) async fn run(led: &Arc<Led>) {
     }
 }
 
-async fn expire(led: &Led, id: &str, soft: &SoftGroup) {
+async fn expire(led: &LedCoordinator, id: &str, soft: &SoftGroup) {
     let find_expired = || {
         let group = led.look(|it| group_in(it, id));
         (soft.timers.lock().expired(&group, Instant::now()), group)

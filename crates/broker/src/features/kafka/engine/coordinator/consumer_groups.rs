@@ -22,7 +22,7 @@ use quorate_proto::v1;
 
 use self::snapshot::Snapshot;
 use super::share_groups::ShareMembers;
-use super::{Coordinators, GroupKind, Led};
+use super::{Coordinators, GroupKind, LedCoordinator};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{LIST_BYTES, PAGE_SIZE_MAX, PEER_CALL_TIMEOUT};
@@ -57,7 +57,7 @@ pub(crate) async fn query(
     cluster.ask_leader(partition, routing, deadline, Executed::No, ask).await
 }
 
-async fn answer(led: &Led, query: &Query) -> Result<QueryGroupsResponse, ApiError> {
+async fn answer(led: &LedCoordinator, query: &Query) -> Result<QueryGroupsResponse, ApiError> {
     let (names, with_details) = match query {
         Query::NamesAfter(name) => return led.read(|it| names_after(it, name)).await,
         Query::Export(request) => return led.read(|it| export(it.groups(), request)).await,
@@ -104,7 +104,11 @@ pub(crate) fn describe_share_group(map: &ClusterMap, name: &str, members: ShareM
 }
 
 /// Copies the groups of these coordinators, and fetches the offsets of the logs that they read.
-async fn snapshots(cluster: &Cluster, map: &ClusterMap, coordinated: Vec<Arc<Led>>) -> (Vec<Snapshot>, logs::Logs) {
+async fn snapshots(
+    cluster: &Cluster,
+    map: &ClusterMap,
+    coordinated: Vec<Arc<LedCoordinator>>,
+) -> (Vec<Snapshot>, logs::Logs) {
     let mut snapshots = Vec::new();
     for led in coordinated {
         let names: Vec<String> = led.look(|it| it.groups().iter().map(|(name, _)| name.to_owned()).collect());
@@ -120,7 +124,7 @@ async fn snapshots(cluster: &Cluster, map: &ClusterMap, coordinated: Vec<Arc<Led
 }
 
 /// Adds a sample of each group's lag to the node's forecasts.
-pub(crate) async fn sample(cluster: &Cluster, coordinated: Vec<Arc<Led>>) {
+pub(crate) async fn sample(cluster: &Cluster, coordinated: Vec<Arc<LedCoordinator>>) {
     let map = cluster.map.current();
     let mut known = BTreeSet::new();
     let losses = &cluster.forecasts.group_losses;
@@ -161,7 +165,10 @@ pub(crate) async fn sample(cluster: &Cluster, coordinated: Vec<Arc<Led>>) {
 
 /// Lists the groups with lag or lost offsets. A group is listed once for each topic in which it has either. Also
 /// returns how many pairs of a group and a topic have no series in the metrics.
-pub(crate) async fn behind(cluster: &Cluster, coordinated: Vec<Arc<Led>>) -> (Vec<v1::ConsumerGroup>, usize) {
+pub(crate) async fn behind(
+    cluster: &Cluster,
+    coordinated: Vec<Arc<LedCoordinator>>,
+) -> (Vec<v1::ConsumerGroup>, usize) {
     let map = cluster.map.current();
     let (snapshots, logs) = snapshots(cluster, &map, coordinated).await;
     let mut pairs = metrics::pairs(&snapshots, &logs, &map, &cluster.forecasts);

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use quorate_model::coordinator::GroupCommand;
 use tracing::info;
 
-use super::Led;
+use super::LedCoordinator;
 use super::groups::GroupError;
 use crate::platform::background::report;
 use crate::platform::deadline::Deadline;
@@ -20,7 +20,7 @@ const PERIOD: Duration = Duration::from_secs(60);
 const GROUPS_AT_ONCE: usize = 64;
 
 /// Removes expired offsets and groups periodically. Never returns.
-pub(super) async fn run(led: &Led) {
+pub(super) async fn run(led: &LedCoordinator) {
     loop {
         tokio::time::sleep(PERIOD).await;
         led.share_groups.expire();
@@ -30,7 +30,7 @@ pub(super) async fn run(led: &Led) {
     }
 }
 
-async fn expire(led: &Led) {
+async fn expire(led: &LedCoordinator) {
     // The index is read before the map, so a topic that the map lacks was deleted after its offsets were committed.
     let through_index = led.group.progress().borrow().applied_index.unwrap_or(0);
     let Some(map) = led.cluster.newest_map(Deadline::after(PEER_CALL_TIMEOUT)).await else { return };

@@ -7,7 +7,7 @@ use quorate_model::coordinator::consumer::ConsumerCommand;
 use quorate_model::coordinator::transactions::{Refusal, TransactionCommand};
 use quorate_model::coordinator::{CoordinatorCommand, CoordinatorReply, GroupCommand, GroupRejected};
 
-use super::Led;
+use super::LedCoordinator;
 use super::share_groups::ShareError;
 
 /// The kind of a group.
@@ -19,9 +19,9 @@ pub(crate) enum GroupKind {
     Share,
 }
 
-impl Led {
+impl LedCoordinator {
     /// Whether a group of this kind has the id. Groups of both kinds can have it, because an import adds its groups
-    /// without a check. This function must not be called inside [`Led::look`], which it calls itself.
+    /// without a check. This function must not be called inside [`LedCoordinator::look`], which it calls itself.
     pub(crate) fn has_group(&self, id: &str, kind: GroupKind) -> bool {
         match kind {
             GroupKind::Consumer => {

@@ -1,4 +1,4 @@
-//! [`Led`]: one partition of `_quorate.groups`, for as long as this node leads it in one term.
+//! [`LedCoordinator`]: one partition of `_quorate.groups`, for as long as this node leads it in one term.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ const CUT_CHECK_PERIOD: Duration = Duration::from_secs(10);
 
 /// The coordinator of one partition. It starts after a read barrier, so its state has everything that earlier leaders
 /// have committed.
-pub(crate) struct Led {
+pub(crate) struct LedCoordinator {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) partition: Partition,
     pub(crate) group: RaftGroup,
@@ -66,7 +66,7 @@ struct Proposal {
 /// The commands that wait for the next entry.
 pub(super) struct Proposals(mpsc::UnboundedReceiver<Proposal>);
 
-impl Led {
+impl LedCoordinator {
     pub(super) fn new(cluster: Arc<Cluster>, partition: Partition, group: RaftGroup) -> (Arc<Self>, Proposals) {
         let (queue, proposals) = mpsc::unbounded_channel();
         let led = Self {
@@ -102,7 +102,7 @@ impl Led {
         self.group.look(|machine| at(machine.coordinator())).expect("a coordinator's group is a partition")
     }
 
-    /// Like [`Led::look`], but the state includes every change that was acknowledged before the call.
+    /// Like [`LedCoordinator::look`], but the state includes every change that was acknowledged before the call.
     pub(crate) async fn read<T>(&self, at: impl FnOnce(&Coordinator) -> T) -> Result<T, ApiError> {
         self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &self.partition.label()))?;
         Ok(self.look(at))
@@ -122,7 +122,7 @@ impl Led {
         }
     }
 
-    /// Like [`Led::propose`], for offsets and classic groups.
+    /// Like [`LedCoordinator::propose`], for offsets and classic groups.
     pub(crate) fn change_group(
         &self,
         command: GroupCommand,
@@ -192,7 +192,7 @@ impl Proposals {
     /// Commits one entry at a time, with the commands that have arrived during the previous commit. Returns if the
     /// outcome of an entry is unknown. The coordinator must then start over, because its memory may differ from the
     /// replicated state.
-    pub(super) async fn run(mut self, led: &Led) {
+    pub(super) async fn run(mut self, led: &LedCoordinator) {
         let mut proposed_bytes = 0;
         loop {
             let mut next = tokio::time::timeout(CUT_CHECK_PERIOD, self.0.recv()).await.ok().flatten();

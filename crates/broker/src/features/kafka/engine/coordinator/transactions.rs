@@ -14,7 +14,7 @@ use quorate_model::{PartitionCommand, PartitionId, Reason};
 use tokio::time::sleep;
 use tracing::info;
 
-use super::Led;
+use super::LedCoordinator;
 use crate::platform::background::report;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -32,7 +32,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const ENDS_AT_ONCE: usize = 64;
 
 /// Finishes decided transactions, and enforces timeouts, for as long as the leader's term lasts.
-pub(super) async fn run(led: &Arc<Led>) {
+pub(super) async fn run(led: &Arc<LedCoordinator>) {
     tokio::join!(finish_decided(led), enforce_timeouts(led));
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn transaction_reply(reply: CoordinatorReply) -> Result<TransactionRe
     }
 }
 
-impl Led {
+impl LedCoordinator {
     /// Commits a command in this partition.
     pub(crate) async fn transact(&self, command: TransactionCommand) -> Result<TransactionReply, ApiError> {
         transaction_reply(self.propose(CoordinatorCommand::Transaction(command)).await?)
@@ -65,7 +65,7 @@ impl Led {
 }
 
 /// Starts [`finish`] for each transaction whose commit or abort has been decided.
-async fn finish_decided(led: &Led) {
+async fn finish_decided(led: &LedCoordinator) {
     let mut progress = led.group.progress();
     let mut serials = BTreeSet::new();
     let mut finishing = FuturesUnordered::new();
@@ -95,7 +95,7 @@ async fn finish_decided(led: &Led) {
 
 /// Sends a transaction's commit or abort to its partitions until each has applied it. Then records that the transaction
 /// is finished, and returns its serial number.
-async fn finish(led: &Led, id: String, end: TransactionEnd, mut partitions: Vec<PartitionId>) -> u64 {
+async fn finish(led: &LedCoordinator, id: String, end: TransactionEnd, mut partitions: Vec<PartitionId>) -> u64 {
     loop {
         let sent = stream::iter(partitions).map(|partition| async move {
             let is_coordinator = partition.topic == led.partition.id.topic;
@@ -146,7 +146,7 @@ pub(crate) async fn send(
 }
 
 /// Aborts transactions that have timed out, and forgets idle ids. A failure is retried in the next period.
-async fn enforce_timeouts(led: &Led) {
+async fn enforce_timeouts(led: &LedCoordinator) {
     loop {
         sleep(TIMEOUT_PERIOD).await;
         let now_ms = led.cluster.env.wall_clock_ms();

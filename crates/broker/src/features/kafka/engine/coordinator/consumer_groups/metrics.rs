@@ -10,7 +10,7 @@ use quorate_proto::v1;
 
 use super::logs::Logs;
 use super::snapshot::{Snapshot, TopicTotals};
-use crate::features::kafka::engine::coordinator::Led;
+use crate::features::kafka::engine::coordinator::LedCoordinator;
 use crate::log::convert::non_negative;
 use crate::platform::forecasts::Forecasts;
 use crate::platform::forecasts::wire::HasForecast;
@@ -23,7 +23,7 @@ use crate::routing::cluster::Cluster;
 pub(super) const SERIES_MAX: usize = 1_000;
 
 /// Renders the series; nothing if the node coordinates no group.
-pub(crate) async fn render(cluster: &Cluster, coordinated: Vec<Arc<Led>>) -> String {
+pub(crate) async fn render(cluster: &Cluster, coordinated: Vec<Arc<LedCoordinator>>) -> String {
     let map = cluster.map.current();
     let (snapshots, logs) = super::snapshots(cluster, &map, coordinated).await;
     if snapshots.is_empty() {

@@ -11,7 +11,7 @@ use quorate_proto::internal::LogRange;
 use quorate_proto::v1;
 
 use super::logs::Logs;
-use crate::features::kafka::engine::coordinator::Led;
+use crate::features::kafka::engine::coordinator::LedCoordinator;
 use crate::log::convert::non_negative;
 use crate::platform::forecasts::Forecasts;
 use crate::platform::forecasts::wire::HasForecast;
@@ -63,7 +63,7 @@ pub(super) struct TopicTotals {
 }
 
 impl Snapshot {
-    pub(super) fn of(led: &Led, name: &str, map: &ClusterMap) -> Option<Self> {
+    pub(super) fn of(led: &LedCoordinator, name: &str, map: &ClusterMap) -> Option<Self> {
         let (membership, rows) = led.look(|coordinator| {
             let group = coordinator.groups().get(name)?;
             // A committed offset of -1 means that the client has none.
