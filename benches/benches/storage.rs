@@ -11,6 +11,7 @@ fn group_commit(c: &mut Criterion) {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let body = batch(Codec::None, 16, 1024, 0).unwrap().bytes().clone();
     let mut group = c.benchmark_group("durable appends of 16 KiB");
+
     for groups in [1u64, 16, 256] {
         let dir = tempfile::tempdir().unwrap();
         let storage = Storage::open_rocks(dir.path(), &RocksOptions::default()).unwrap();
@@ -21,6 +22,7 @@ fn group_commit(c: &mut Criterion) {
                 runtime.block_on(open).unwrap()
             })
             .collect();
+
         let mut index = 0;
         group.throughput(Throughput::Elements(groups));
         group.bench_function(format!("{groups} groups, one append each"), |b| {

@@ -101,6 +101,7 @@ impl Compare {
                 [("open", quorate, &[]), ("closed", quorate, &["--secure"])]
             }
         };
+
         let mut rows = Vec::new();
         for load in loads::selected(&self.only)?.into_iter().filter(|load| load.uses_sdk() || !self.secure) {
             if let Some((before, command)) = self.before.as_ref().zip(load.arguments().first())
@@ -109,6 +110,7 @@ impl Compare {
                 eprintln!("{}: left out, because the older version has no {option}", load.name);
                 continue;
             }
+
             let mut samples = [Vec::new(), Vec::new()];
             for round in 0..self.rounds {
                 // Alternates the order, so that a drift of the machine's speed favours neither side.
@@ -121,6 +123,7 @@ impl Compare {
             eprintln!("{}: measured", load.name);
             rows.extend(rows_of(load, &samples));
         }
+
         let [before, now] = sides.map(|(name, ..)| name);
         let ratio = format!("{now} / {before}, median (min–max)");
         println!("{}", markdown(&["load", "figure", before, now, &ratio], &rows));

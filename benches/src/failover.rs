@@ -97,6 +97,7 @@ impl Failover {
         if !self.json {
             println!("{}; {} partitions × 3, {} messages/s to each\n", build_of(quorate)?, self.partitions, self.rate);
         }
+
         let publishers = Publishers::start(&client, TOPIC, self.partitions, self.rate).await?;
         let run = Run { options: self, cluster, client, publishers };
         let mut events = Vec::new();
@@ -110,6 +111,7 @@ impl Failover {
             run.restart(turn, &mut events).await?;
         }
         let errors = run.publishers.stop().await;
+
         if self.json {
             events.iter().for_each(|event| println!("{}", event.json()));
             Kind::ALL.into_iter().filter_map(|kind| summary(kind, &events)).for_each(|row| println!("{}", row.json()));

@@ -105,6 +105,7 @@ impl Idle {
         for id in nodes {
             pids.push(cluster.pid(*id)?.ok_or_else(|| Failure::new(format!("node {id} has ended")))?);
         }
+
         let begun = Instant::now();
         let first = usages(&pids)?;
         let mut before = first.clone();
@@ -120,6 +121,7 @@ impl Idle {
             at = now;
         }
         let overall = shares(&first, &before, begun.elapsed());
+
         if self.json {
             for (seconds, cpu, usage) in &rows {
                 for ((node, cpu), usage) in nodes.iter().zip(cpu).zip(usage) {
@@ -133,6 +135,7 @@ impl Idle {
             }
             return Ok(());
         }
+
         let cells = |cpu: &[f64], usage: &[Usage]| -> Vec<String> {
             let cell = |(cpu, usage): (&f64, &Usage)| format!("{cpu:.2} %, {} MiB", usage.resident_kib / 1024);
             cpu.iter().zip(usage).map(cell).collect()

@@ -51,9 +51,10 @@ impl Instructions {
         fs::create_dir_all(&directory)?;
         let out = format!("--callgrind-out-file={}/%p", directory.display());
         let valgrind = ["valgrind", "-q", "--tool=callgrind", "--trace-children=yes", "--instr-atstart=no", &out];
+
         let mut rows = Vec::new();
         for load in loads {
-            // A new cluster, so that no background work of an earlier load is counted.
+            // Each load gets a new cluster, so that no background work of an earlier load is counted.
             let cluster = Cluster::start_under(
                 &[&valgrind[..], &["--fair-sched=yes", &pipes(&directory)]].concat(),
                 quorate,
@@ -62,17 +63,21 @@ impl Instructions {
             )?;
             let counters = Counters { pids: cluster.pids()?, directory: &directory };
             load.prepare(&cluster, self.seconds)?;
-            // Switching it on discards all translated code, so a run that doesn't count comes first.
+
+            // Switching the instrumentation on makes Valgrind discard all translated code, so the load first runs once
+            // without being counted.
             counters.tell(&["instrumentation", "on"])?;
             load.run(&cluster, self.seconds)?;
-            // The stall may have caused elections.
+            // The nodes stall while Valgrind translates their code again, which may have caused elections.
             cluster.wait_healthy()?;
+
             let (idle, idle_time, ()) = counters.count("idle", tokio::time::sleep(IDLE).map(Ok)).await?;
             let (all, time, outcome) = counters.count(load.name, async { load.run(&cluster, self.seconds) }).await?;
             let timers = idle * time.div_duration_f64(idle_time);
             let [own, timers] = [all - timers, timers].map(|count| format!("{:.0}", count / outcome.messages));
             rows.push(vec![load.about.to_owned(), own, timers]);
         }
+
         println!("{}", markdown(&["load", "instructions per message", "and those of idle nodes in that time"], &rows));
         Ok(())
     }

@@ -50,16 +50,19 @@ impl Neighbours {
                 &key(caller),
             ])?;
         }
+
         let duration = format!("{}s", self.seconds);
         let publish = |caller: &str, load: &[&str]| {
             let bench =
                 ["--key-file", &key(caller), "bench", "pub", "--topic", caller, "--duration", &duration, "-o", "json"];
             Ok::<Value, Failure>(cluster.quorate(&[&bench, load].concat())?.pop().unwrap_or_default())
         };
+
         let steal_meter = StealMeter::start();
         let alone = publish("greedy", &["--publishers", "4", "--in-flight", "4096"])?;
         let mut rows =
             vec![row("4 × 4,096 in flight, without the small caller", &Value::Null, &alone, steal_meter.percent())];
+
         for (case, in_flight, quota) in CASES {
             if let Some(quota) = quota {
                 cluster.quorate(&["access", "quota", "set", "key:greedy", "--in", quota])?;
@@ -75,6 +78,7 @@ impl Neighbours {
             // Lets Ctrl-C stop the run.
             tokio::task::yield_now().await;
         }
+
         let columns = ["greedy caller", "its messages/s", "small caller: p50 ms", "p99 ms", steal::COLUMN, "failed"];
         println!("{}", markdown(&columns, &rows));
         Ok(())

@@ -77,6 +77,7 @@ where
         .x_label_area_size(36)
         .y_label_area_size(56)
         .build_cartesian_2d(x_range, y_range)?;
+
     let label =
         |figure: &f64| if *figure >= 10.0 || *figure == 0.0 { format!("{figure:.0}") } else { format!("{figure}") };
     chart
@@ -86,6 +87,7 @@ where
         .y_label_formatter(&label)
         .light_line_style(WHITE)
         .draw()?;
+
     for (series, colour) in panel.series.iter().zip(COLOURS).filter(|(series, _)| !series.points.is_empty()) {
         let points = || series.points.iter().map(|(x, y)| (number(*x), *y));
         let line = LineSeries::new(points(), ShapeStyle::from(&colour).stroke_width(2));
@@ -94,6 +96,7 @@ where
         chart.draw_series(line)?.label(series.name).legend(legend);
         chart.draw_series(points().map(|at| EmptyElement::at(at) + Circle::new((0, 0), 3, colour.filled())))?;
     }
+
     chart
         .configure_series_labels()
         .position(SeriesLabelPosition::UpperRight)

@@ -94,6 +94,7 @@ async fn filters(cluster: &Cluster) -> Result<(), Failure> {
     let mut subscribers = JoinSet::new();
     let mut rows = Vec::new();
     let mut receiving = client.clone();
+
     for (before, count) in [(0, 1), (1, 10), (10, 100), (100, 1_000)] {
         for number in before..count {
             // One connection carries a limited number of streams.
@@ -109,6 +110,7 @@ async fn filters(cluster: &Cluster) -> Result<(), Failure> {
                 }
             });
         }
+
         sleep(Duration::from_secs(2)).await;
         let mut pace = interval(PAUSE);
         let (begun, _) = usage(cluster)?;
@@ -122,6 +124,7 @@ async fn filters(cluster: &Cluster) -> Result<(), Failure> {
         let each = (usage(cluster)?.0 - begun) / MESSAGES;
         rows.push(vec![count.to_string(), format!("{:.1}", each.as_secs_f64() * 1000.0)]);
     }
+
     println!("{}", markdown(&["subscriptions", "processor ms per message, three nodes"], &rows));
     Ok(())
 }

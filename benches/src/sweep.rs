@@ -96,6 +96,7 @@ impl Sweep {
             Dimension::Backlog => Some(backlog_topic(cluster, value)?),
             _ => None,
         };
+
         // The parameters that do not vary are 4 × 256 in flight, 1 KiB, and 12 partitions.
         let partitions = if dimension == Dimension::Partitions { &value_text } else { "12" };
         let size = if dimension == Dimension::MessageSize { &value_text } else { "1024" };
@@ -107,6 +108,7 @@ impl Sweep {
             let arguments = [&["bench", kind], &place[..], &common[..], options].concat();
             only_row(cluster.quorate(&arguments)?, kind)
         };
+
         let steal_meter = StealMeter::start();
         let publish = bench("pub", &["--publishers", PUBLISHERS, "--in-flight", in_flight])?;
         let end_to_end = bench("e2e", &["--rate", RATE])?;
@@ -115,6 +117,7 @@ impl Sweep {
             Some(topic) => Some(only_row(cluster.quorate(&["bench", "sub", "--topic", topic, "-o", "json"])?, "sub")?),
             None => None,
         };
+
         let number = |row: &Value, field: &str| row[field].as_f64().unwrap_or(0.0);
         let latency = |row: &Value, field: &str| [number(&row[field], "p50"), number(&row[field], "p99")];
         let errors = |row: &Value| row["failed"].as_u64().unwrap_or(0) + row["unknown"].as_u64().unwrap_or(0);

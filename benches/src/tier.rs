@@ -53,9 +53,11 @@ impl Tier {
         let topics = running.client.topics();
         let mib = self.mib;
         topics.create(TopicSpec::named(TOPIC)).await?;
+
         let mut rows = vec![running.measure("publish", mib, running.publish(mib)).await?];
         rows.push(running.measure("read, local", mib, running.read(mib, 1)).await?);
         let whole = running.rebuild_replica().await?;
+
         let upload = async {
             let at_once = Some(LocalRetention { age: Some(Duration::ZERO), bytes: None });
             topics.clone().with_local_retention(at_once).update(TOPIC, TopicUpdate::default()).await?;
@@ -73,10 +75,12 @@ impl Tier {
         };
         rows.push(running.measure("upload and read back", mib, upload).await?);
         topics.clone().with_local_retention(None).update(TOPIC, TopicUpdate::default()).await?;
+
         rows.push(running.measure("read, cold", mib, running.read(mib, 1)).await?);
         rows.push(running.measure("read, cold, 16 readers", mib, running.read(mib, 16)).await?);
         running.publish(mib / 16).await?;
         let local = running.rebuild_replica().await?;
+
         println!("{}", markdown(&["", "MiB/s", "leader's processor ms/MiB", "leader's peak MiB"], &rows));
         println!("new replica, all local: {whole}\nnew replica, {} MiB local: {local}", mib / 16);
         Ok(())
@@ -88,6 +92,7 @@ impl Tier {
         let address = |port: u16| format!("127.0.0.1:{port}");
         let home = processes.directory().to_owned();
         std::fs::create_dir_all(home.join("objects/history"))?;
+
         let mut minio = Command::new(&self.minio);
         minio
             .args(["server", "--quiet", "--address", &address(minio_port)])
@@ -101,6 +106,7 @@ impl Tier {
         ]);
         processes.start("minio", &mut minio)?;
         processes.wait_for_port("minio", minio_port).await?;
+
         let endpoint = address(crate::distance::proxy(minio_port, Duration::from_millis(self.latency_ms)).await?);
         let voters = Vec::from_iter((1..=3).map(|id| format!("{id}={}", address(ports[id + 2])))).join(",");
         for id in 1..=3 {
@@ -116,6 +122,7 @@ impl Tier {
                 "listen.metrics=",
                 "tier.store=s3://history",
             ]);
+
             let mut node = Command::new(quorate);
             node.arg("server")
                 .args(settings.flat_map(|it| ["--set", it]))
@@ -129,6 +136,7 @@ impl Tier {
             processes.start(&format!("node-{id}"), &mut node)?;
             processes.wait_for_port(&format!("node-{id}"), ports[id - 1]).await?;
         }
+
         let server = address(ports[0]);
         let client = Client::builder().servers([server.clone()]).build()?;
         let running = Running { quorate, server, client, pids: processes.started(), _processes: processes };

@@ -158,6 +158,7 @@ pub fn judge(history: &History) -> Verdict {
         ),
         ("resources: no node panics or uses more than it should", resources::check(history)),
     ];
+
     let violations: Vec<Violation> = of_history
         .chain(others)
         .filter(|(_, evidence)| !evidence.is_empty())
@@ -166,6 +167,7 @@ pub fn judge(history: &History) -> Verdict {
     if !violations.is_empty() {
         return Verdict::Fail(violations);
     }
+
     let missing = coverage::missing(history, &operations);
     if missing.is_empty() { Verdict::Pass } else { Verdict::Unknown(missing) }
 }

@@ -212,6 +212,7 @@ fn draw_lanes(area: &Panel<'_>, seconds: Range<f64>, lanes: &[Lane<'_>], spans: 
         .x_label_area_size(AXIS)
         .y_label_area_size(LEFT)
         .build_cartesian_2d(seconds.clone(), 0.0..rows.max(1.0))?;
+
     chart
         .configure_mesh()
         .disable_y_mesh()
@@ -223,6 +224,7 @@ fn draw_lanes(area: &Panel<'_>, seconds: Range<f64>, lanes: &[Lane<'_>], spans: 
         .bold_line_style(GRID)
         .light_line_style(WHITE)
         .draw()?;
+
     for (row, lane) in (0..).zip(lanes) {
         let bottom = rows - f64::from(row) - 1.0;
         let (words, style) = match lane {
@@ -232,6 +234,7 @@ fn draw_lanes(area: &Panel<'_>, seconds: Range<f64>, lanes: &[Lane<'_>], spans: 
         let at = (i32::try_from(LEFT - 8)?, i32::try_from(GAP + row * LANE + LANE / 2)?);
         area.draw(&Text::new(words.to_owned(), at, text(HPos::Right, 12, style)))?;
         chart.draw_series([PathElement::new(vec![(seconds.start, bottom), (seconds.end, bottom)], GRID)])?;
+
         let bar = |span: &Span<'_>| {
             let end = span.time.end.max(span.time.start + bar_min_s);
             let colour = colour(span.target);

@@ -161,19 +161,21 @@ impl Arguments {
                 _ => {}
             }
         }
+
         let mut workloads = self.workloads();
         workloads.retain(|it| self.load.is_empty() || self.load.iter().any(|text| it.title.contains(text)));
         if workloads.is_empty() {
             let titles: Vec<_> = self.workloads().iter().map(|it| it.title).collect();
             return Err(Failure::new(format!("--load matches none of the loads: {}", titles.join("; "))));
         }
+
         let mut peers = results.peers();
         for round in 1..=self.rounds {
             for peer in peers.clone() {
                 match self.measure(peer, round, &workloads, &mut results).await {
                     Err(failure) if peer == Peer::Quorate => return Err(failure),
-                    // The other brokers' results stay valid. This one is dropped for good, because results are compared
-                    // by round.
+                    // The other brokers' results stay valid. The failed broker takes no part in later rounds, because
+                    // results are compared by round.
                     Err(failure) => {
                         eprintln!("{} is left out from round {round} on: {failure}", peer.name());
                         peers.retain(|other| *other != peer);
@@ -182,6 +184,7 @@ impl Arguments {
                 }
             }
         }
+
         results.print(&workloads, self.json);
         Ok(())
     }

@@ -59,11 +59,14 @@ impl RabbitMq {
         let epmd = ports[6];
         let ports = &ports[..6];
         let (client_ports, peer_ports) = ports.split_at(3);
-        // Runs our own epmd in the foreground. The one that Erlang starts would outlive the benchmark.
+
+        // Runs Erlang's port mapper, epmd, as a child process. The epmd that Erlang starts by itself would outlive the
+        // benchmark.
         let mut names = Command::new("epmd");
         names.args(["-port", &epmd.to_string(), "-address", "127.0.0.1"]);
         processes.start("epmd", &mut names)?;
         processes.wait_for_port("epmd", epmd).await?;
+
         for (node, (client, peer)) in (1..).zip(client_ports.iter().zip(peer_ports)) {
             let name = format!("rabbit{node}");
             let home = processes.directory().join(&name);
@@ -71,6 +74,7 @@ impl RabbitMq {
             std::fs::write(home.join(".erlang.cookie"), "quoratebench")?;
             let secret = std::os::unix::fs::PermissionsExt::from_mode(0o400);
             std::fs::set_permissions(home.join(".erlang.cookie"), secret)?;
+
             let mut text = format!(
                 "listeners.tcp.1 = 127.0.0.1:{client}\ncluster_name = bench\n\
                  cluster_formation.peer_discovery_backend = classic_config\n"
@@ -80,6 +84,7 @@ impl RabbitMq {
             }
             let config = processes.write(&format!("{name}.conf"), &text)?;
             let plugins = processes.write("plugins", "[].\n")?;
+
             let mut command = Command::new(script);
             command.env("HOME", &home).env("RABBITMQ_NODENAME", format!("{name}@localhost"));
             command.env("RABBITMQ_CONFIG_FILE", config).env("RABBITMQ_ENABLED_PLUGINS_FILE", plugins);
@@ -90,6 +95,7 @@ impl RabbitMq {
             // Nodes start in sequence: the first one creates the cluster, and the others join it.
             processes.wait_for_port(&name, *client).await?;
         }
+
         let uris = client_ports.iter().map(|port| format!("amqp://127.0.0.1:{port}/%2f")).collect();
         Ok(RabbitMq { uris, processes: Some(processes) })
     }
@@ -100,11 +106,13 @@ impl RabbitMq {
         for connection in 0..workload.connections {
             connections.push(Arc::new(connect(&self.uris[connection % self.uris.len()]).await?));
         }
+
         let mut lanes = Vec::new();
         for log in 0..workload.logs {
             let connection = Arc::clone(&connections[log % connections.len()]);
             let channel = connection.create_channel().await.map_err(failed)?;
             channel.confirm_select(ConfirmSelectOptions::default()).await.map_err(failed)?;
+
             let queue = format!("{name}-{log}");
             let mut arguments = FieldTable::default();
             arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
@@ -114,6 +122,7 @@ impl RabbitMq {
             }
             let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
             channel.queue_declare(queue.as_str().into(), options, arguments).await.map_err(failed)?;
+
             let lane: Publish = Arc::new(move |payload| {
                 let channel = channel.clone();
                 let queue = queue.clone();

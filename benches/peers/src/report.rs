@@ -62,9 +62,11 @@ impl Results {
             self.print_json(workloads);
             return;
         }
+
         let rows: Vec<Vec<String>> = self.about.iter().map(|(peer, about)| with(peer.name(), about.clone())).collect();
         println!("{}\n", self.machine);
         println!("{}", markdown(&["broker", "version", "durability"], &rows));
+
         for (number, workload) in workloads.iter().enumerate() {
             println!("### {}", workload.title);
             let what = if workload.consumed { "; from sending to taking" } else { "" };
@@ -74,6 +76,7 @@ impl Results {
                 workload.message_bytes,
                 workload.payload.name()
             );
+
             let rows: Vec<Vec<String>> = self.peers().iter().filter_map(|peer| self.row(number, *peer)).collect();
             let header = [
                 "broker",
@@ -97,10 +100,12 @@ impl Results {
     fn row(&self, workload: usize, peer: Peer) -> Option<Vec<String>> {
         let measured = self.measured.get(&(workload, peer))?;
         let all = |of: fn(&Measured) -> f64| measured.iter().map(of).collect::<Vec<f64>>();
+
         let per_second = all(|one| one.per_second);
         let smallest = per_second.iter().copied().fold(f64::INFINITY, f64::min);
         let unsteady = if measured.iter().all(|one| one.is_steady) { "" } else { ", warm-up cut short" };
         let throughput = format!("{:.0} ({smallest:.0}–{:.0}){unsteady}", median(&per_second), largest(&per_second));
+
         let ratio = |of: fn(&Measured) -> f64, rounds: Rounds| match self.ratio(workload, peer, of, rounds) {
             Some(ratio) if peer != Peer::Quorate => format!("{ratio:.2}"),
             _ => "–".to_owned(),
@@ -109,11 +114,13 @@ impl Results {
         let if_measured = |of: fn(&Measured) -> f64| {
             Some(median(&all(of))).filter(|ms| *ms > 0.0).map_or_else(|| "–".to_owned(), |ms| format!("{ms:.2}"))
         };
+
         let errors: u64 = measured.iter().flat_map(|one| one.errors.values()).sum();
         let cpu = median(&all(|one| one.cost.cpu_busy));
         let disk = median(&all(|one| one.cost.disk_busy));
         // A route's cost isn't measured.
         let cost = |text: String| if cpu > 0.0 { text } else { "–".to_owned() };
+
         Some(with(
             peer.name(),
             [

@@ -217,6 +217,7 @@ async fn lane(
             (sent, outcome)
         }
     };
+
     (0..in_flight).for_each(|_| pending.push(send()));
     let mut given_up = pin!(tokio::time::sleep_until((until + TIMEOUT).into()));
     while let Either::Left((Some((sent, outcome)), _)) = select(pending.next(), &mut given_up).await {
@@ -234,10 +235,12 @@ async fn lane(
                 tokio::task::yield_now().await;
             }
         }
+
         if now < until {
             pending.push(send());
         }
     }
+
     if !pending.is_empty() {
         lane.errors.insert("unanswered".to_owned(), pending.len() as u64);
     }

@@ -28,6 +28,7 @@ impl Brokers {
         let (client_ports, controller_ports) = ports.split_at(3);
         let voters: Vec<String> =
             (1..).zip(controller_ports).map(|(node, port): (u32, _)| format!("{node}@127.0.0.1:{port}")).collect();
+
         let mut configs = Vec::new();
         for (node, (client, controller)) in (1..).zip(client_ports.iter().zip(controller_ports)) {
             let data = processes.directory().join(format!("data-{node}"));
@@ -46,6 +47,8 @@ impl Brokers {
             );
             configs.push(processes.write(&format!("k{node}.properties"), &text)?);
         }
+
+        // Kafka starts only on a data directory that its storage tool has formatted.
         let mut formatting = Vec::new();
         for config in &configs {
             let mut format = java(home, "kafka.tools.StorageTool");
@@ -58,6 +61,7 @@ impl Brokers {
                 return Err(Failure::new(format!("Kafka: {}", String::from_utf8_lossy(&output.stderr))));
             }
         }
+
         for (node, config) in (1..).zip(&configs) {
             processes.start(&format!("k{node}"), java(home, "kafka.Kafka").arg(config))?;
         }

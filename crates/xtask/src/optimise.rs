@@ -26,6 +26,7 @@ pub(crate) fn build(workspace: &mut Workspace, steps: &mut Steps) -> Result<Path
     let profile = directory.join("quorate.profdata");
     let host = output(workspace.command("rustc").args(["--print", "host-tuple"]))?.trim().to_owned();
     let binary = directory.join(&host).join("release/quorate");
+
     let mut provided = None;
     steps.run("tools", || {
         setup::require(workspace, &[&tools::FOR_BUILDING[..], &[tools::CURL, tools::KCAT]].concat())?;
@@ -34,12 +35,14 @@ pub(crate) fn build(workspace: &mut Workspace, steps: &mut Steps) -> Result<Path
         rocksdb::provide(workspace)
     })?;
     let (library, toolchain) = provided.expect("the step has passed");
+
     let compile = |flag: String| {
         let mut cargo = workspace.cargo(&["build", "--locked", "--workspace", "--bin", "quorate", "--release"]);
         toolchain.configure(&mut cargo, &host, flag);
         run(cargo.env("CARGO_TARGET_DIR", &directory).env("ROCKSDB_LIB_DIR", &library), BUILD_ADVICE)
     };
     steps.run("instrumented build", || compile(format!("-Cprofile-generate={}", counters.display())))?;
+
     steps.run("training", || {
         _ = fs::remove_dir_all(&counters);
         // See `features::BUILD_LIKE_TESTS`.
@@ -52,6 +55,7 @@ pub(crate) fn build(workspace: &mut Workspace, steps: &mut Steps) -> Result<Path
         measure.env("LLVM_PROFILE_FILE", counters.join("%m.profraw")).arg("--quorate").arg(&binary).arg("training");
         run(&mut measure, "Read the failure above.")
     })?;
+
     steps.run("profile", || {
         let mut merge = workspace.command(toolchain.profdata());
         run(merge.args(["merge", "--output"]).arg(&profile).arg(&counters), "The training has left no counters.")

@@ -57,9 +57,11 @@ pub(crate) fn dev(arguments: &[String]) -> Result<(), Failure> {
 pub(crate) fn verify() -> Result<(), Failure> {
     let mut workspace = Workspace::find()?;
     let mut steps = Steps::new(23);
+
     steps.check("tools of the build", || setup::check(&workspace, &tools::FOR_BUILDING));
     steps.check("flags of RocksDB", || rocksdb::check(&workspace));
     steps.check("RocksDB", || rocksdb::provide(&mut workspace));
+
     steps.check("format", || {
         let advice = "Run `cargo xtask fix`; if rustfmt is missing, `rustup component add rustfmt`.";
         run(&mut workspace.cargo(&["fmt", "--check", PEERS[0], PEERS[1]]), advice)?;
@@ -75,11 +77,13 @@ pub(crate) fn verify() -> Result<(), Failure> {
     steps.check("width of prose and comments", || tidy::line_widths(&workspace.root));
     steps.check("links in the documentation", || tidy::links(&workspace.root));
     steps.check("released names", || released::names(&workspace));
+
     steps.check("licences, advisories, bans, sources", || linters::dependencies(&workspace));
     steps.check("lock file of the comparison with other brokers", || {
         let mut resolve = workspace.cargo(&["metadata", "--locked", "--format-version", "1", PEERS[0], PEERS[1]]);
         run(resolve.stdout(Stdio::null()), "Run `cargo xtask fix`.")
     });
+
     steps.check("clippy", || {
         let advice = "Fix the warnings above (`cargo xtask fix` fixes some); if clippy is missing, `rustup component add clippy`.";
         let arguments = ["clippy", "--locked", "--workspace", "--all-targets", "--", "--deny", "warnings"];
@@ -90,11 +94,13 @@ pub(crate) fn verify() -> Result<(), Failure> {
             ["clippy", "--locked", "--package", "quorate-cli", "--no-default-features", "--", "--deny", "warnings"];
         run(&mut workspace.cargo(&arguments), BUILD_ADVICE)
     });
+
     steps.check("JavaScript", || linters::javascript(&workspace));
     steps.check("Python", || linters::python(&workspace));
     steps.check("Go", || linters::go(&workspace));
     steps.check("Java", || tools::with(&workspace, &[tools::MAVEN], || kafka::compile(&workspace)));
     steps.check("shell scripts", || linters::shell(&workspace));
+
     steps.finish("verify", "Each failed step's own last line above says what to do.")
 }
 

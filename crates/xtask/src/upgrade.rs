@@ -37,9 +37,10 @@ impl Upgrade {
             Ok(Done::Passed)
         })?;
         let older = older.expect("the step has passed").display().to_string();
+
         // The user's arguments override these, because the last of two equal options wins.
         let defaults = ["--workload", "queue", "--faults", "none", "--upgrade-from", &older, "--verbose"];
-        // Closing comes after the upgrade, which takes a minute by itself.
+        // The cluster is closed after the upgrade, which takes a minute by itself, so the run must be longer.
         let closing: &[&str] = if self.close { &["--close", "--duration", "2m"] } else { &[] };
         let defaults = defaults.into_iter().chain(closing.iter().copied()).map(str::to_owned);
         let arguments: Vec<String> = defaults.chain(self.arguments).collect();
@@ -52,12 +53,14 @@ impl Upgrade {
                 &Rest { arguments },
             );
         }
+
         let mut sabotaged = PathBuf::new();
         steps.run("build with a planted bug", || {
             sabotaged = sabotage::build_binary(&workspace, "quorate-cli", "quorate")?;
             Ok(Done::Passed)
         })?;
         steps.run("build", || run(&mut jepsen::build_with_broker(&workspace), BUILD_ADVICE))?;
+
         steps.run("upgrade to the planted bug", || {
             let mut chaos = Command::new(workspace.built("debug", jepsen::HARNESS));
             chaos.arg("chaos").args(arguments).arg("--quorate").arg(&sabotaged).env(sabotage::VARIABLE, PLANTED);

@@ -43,8 +43,9 @@ pub(crate) fn build(workspace: &Workspace, revision: &str) -> Result<PathBuf, Fa
     let advice = "Name a commit of this repository; a shallow clone lacks the older ones.";
     let commit = git(&workspace.root, &["rev-parse", "--verify", "--quiet", &format!("{revision}^{{commit}}")])
         .ok_or_else(|| Failure::new(format!("git knows no commit {revision}."), advice))?;
+
     let versions = workspace.cache.join("versions");
-    // A build with other flags would distort a comparison.
+    // The kept program's name depends on the flags, because a build with other flags would distort a comparison.
     let flags = BuildHasherDefault::<DefaultHasher>::default().hash_one(FLAGS);
     let sources = versions.join(&commit);
     let program = versions.join(format!("quorate-{commit}-{flags:x}"));
@@ -52,6 +53,7 @@ pub(crate) fn build(workspace: &Workspace, revision: &str) -> Result<PathBuf, Fa
         println!("  built before: {}", program.display());
         return Ok(program);
     }
+
     let failed = |path: &Path, error: io::Error| {
         Failure::new(format!("{}: {error}.", path.display()), "Check the rights and the free space there.")
     };
@@ -63,13 +65,16 @@ pub(crate) fn build(workspace: &Workspace, revision: &str) -> Result<PathBuf, Fa
     }
     let mut checkout = Command::new("git");
     run(checkout.arg("-C").arg(&sources).args(["checkout", "--quiet", &commit]), advice)?;
+
     forget_own_crates(workspace).map_err(|error| failed(&workspace.built(DIRECTORY, ""), error))?;
-    // Both versions share the libraries. The program is copied, because the build of this version replaces it.
+    // Both versions share the compiled dependencies. The older program is copied out of the target directory, because
+    // the build of the present version replaces it there.
     let mut build = workspace.cargo(&["build", "--locked", "--workspace", "--bin", "quorate"]);
     build.args(FLAGS).current_dir(&sources).env("RUSTFLAGS", "--cfg tokio_unstable");
     let built = run(&mut build, "It must build by itself: check that commit out and try.");
     forget_own_crates(workspace).map_err(|error| failed(&workspace.built(DIRECTORY, ""), error))?;
     built?;
+
     fs::copy(workspace.built(DIRECTORY, "quorate"), &program).map_err(|error| failed(&program, error))?;
     fs::remove_dir_all(&sources).map_err(|error| failed(&sources, error))?;
     Ok(program)

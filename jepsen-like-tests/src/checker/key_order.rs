@@ -70,6 +70,7 @@ fn check_line(operations: &Operations<'_>, letters: &Letters<'_>, line: &[&Deliv
     let acknowledged = line.iter().filter_map(|taken| Some((taken.acknowledged()?, taken.place.offset)));
     let mut acknowledged: Vec<(usize, u64)> = acknowledged.chain(dead_lettered(letters, line)).collect();
     acknowledged.sort_unstable();
+
     let mut done = 0;
     let mut seen = BTreeSet::new();
     let mut furthest = 0;
@@ -78,6 +79,7 @@ fn check_line(operations: &Operations<'_>, letters: &Letters<'_>, line: &[&Deliv
             open.remove(offset);
             done += 1;
         }
+
         let offset = taken.place.offset;
         if seen.insert(offset) {
             if offset < furthest {
@@ -85,6 +87,7 @@ fn check_line(operations: &Operations<'_>, letters: &Letters<'_>, line: &[&Deliv
             }
             furthest = furthest.max(offset);
         }
+
         for (earlier, state) in open.range(..offset) {
             let is_expired = state.expires_ms.is_some_and(|expires_ms| expires_ms <= taken.at_ms + ROUNDING_MS);
             if !is_expired
@@ -94,6 +97,7 @@ fn check_line(operations: &Operations<'_>, letters: &Letters<'_>, line: &[&Deliv
                     .push(format!("{taken}, while offset {earlier} of its key {} is not acknowledged", taken.key));
             }
         }
+
         if let Some(state) = open.get_mut(&offset) {
             state.attempt = state.attempt.max(taken.attempt);
             state.in_flight.retain(|earlier_delivery| {

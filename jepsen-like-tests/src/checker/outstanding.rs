@@ -56,6 +56,7 @@ impl Outstanding {
     /// Adds the next event.
     pub fn add(&mut self, event: &Event) {
         self.now_ms = event.at_ms;
+
         match (&event.action, event.phase) {
             (Action::Subscription { subscription, region, .. }, Phase::Ok) => {
                 self.subscriptions.insert(subscription.clone(), region.clone());

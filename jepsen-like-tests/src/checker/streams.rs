@@ -18,10 +18,12 @@ pub(super) fn check(history: &History) -> Vec<String> {
 
 fn check_stream(history: &History, stream: &str, log: &[(u64, String)]) -> Vec<String> {
     let mut evidence = Vec::new();
-    // By event: the version before it, and its own.
+    // For each event of the log, `places` has the stream's version before the event, and the event's own version.
     let before = [0].into_iter().chain(log.iter().map(|(version, _)| *version));
     let places: BTreeMap<_, _> = log.iter().zip(before).map(|((at, event), before)| (event, (before, *at))).collect();
-    // The newest version that any client has learned: now, and when each operation began.
+
+    // `newest` is the newest version that any client has learned so far. `floors` has the value that it had when each
+    // operation began.
     let mut newest = 0;
     let mut floors = BTreeMap::new();
     let mut sent = BTreeSet::new();
@@ -30,6 +32,7 @@ fn check_stream(history: &History, stream: &str, log: &[(u64, String)]) -> Vec<S
         if key != stream {
             continue;
         }
+
         let floor = *floors.entry(op).or_insert(newest);
         let (seen, is_right) = match (action, phase) {
             (Action::StreamAppend { event, expected, .. }, Phase::Invoke) => {
@@ -52,11 +55,13 @@ fn check_stream(history: &History, stream: &str, log: &[(u64, String)]) -> Vec<S
             }
             _ => continue,
         };
+
         if !is_right || seen.is_some_and(|seen| seen < floor) {
             evidence.push(format!("{phase:?} of {action:?}, begun at version {floor} or later, contradicts the log"));
         }
         newest = newest.max(seen.unwrap_or(0));
     }
+
     if places.len() < log.len() || places.keys().any(|event| !sent.contains(event)) {
         evidence.push("the log has an event twice, or one that nobody sent".to_owned());
     }

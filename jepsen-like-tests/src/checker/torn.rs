@@ -7,7 +7,7 @@ use crate::history::{Action, History, Phase};
 
 pub(super) fn check(history: &History) -> Vec<String> {
     let mut found: BTreeMap<&str, BTreeMap<&str, usize>> = BTreeMap::new();
-    // By message: the outcome of its transaction, or of the publish of its input.
+    // For each message, `sent` has the outcome of its transaction, or of the publish of its input.
     let mut sent: BTreeMap<&str, Phase> = BTreeMap::new();
     for event in &history.events {
         match &event.action {
@@ -24,11 +24,13 @@ pub(super) fn check(history: &History) -> Vec<String> {
     if found.is_empty() {
         return Vec::new();
     }
+
     let mut evidence = Vec::new();
     let known: BTreeSet<&str> = found.values().flat_map(BTreeMap::keys).copied().collect();
     for message in known.iter().filter(|message| !sent.contains_key(**message)) {
         evidence.push(format!("{message} is there, and nobody sent it"));
     }
+
     for (message, phase) in sent {
         let places: Vec<(&str, usize)> =
             found.iter().map(|(topic, counts)| (*topic, counts.get(message).copied().unwrap_or(0))).collect();

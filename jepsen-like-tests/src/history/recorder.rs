@@ -174,6 +174,7 @@ mod tests {
         recorder.end(&op, Phase::Ok, publish(Some(7)));
         let seen = vec![Seen { partition: 2, offset: 7, message: "a-1".to_owned() }];
         recorder.remark("b", Action::Read { purpose: Purpose::Tail, seen, why: "cut".to_owned() });
+
         let subscription = "plain".to_owned();
         let message = "a-1".to_owned();
         let delivery = recorder.occurrence(
@@ -190,8 +191,10 @@ mod tests {
         let settled = Some(Settled::Already);
         recorder.remark("s", Action::Acknowledge { subscription, message, delivery, settled, why: String::new() });
         recorder.remark("nemesis", Action::Healed);
+
         let history = recorder.clone().into_history();
         assert!(recorder.history().events.is_empty(), "no copy stays behind");
+
         let mut text = Vec::new();
         history.write_to(&mut text).unwrap();
         let text = String::from_utf8(text).unwrap();

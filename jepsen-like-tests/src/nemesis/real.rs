@@ -56,6 +56,7 @@ fn table() -> Vec<(&'static [Need], Kind)> {
     let minority = |name, begin, lasts_ms| Kind { spares_majority: true, ..process(name, begin, lasts_ms) };
     let [flip, truncate, stale] = DAMAGE;
     const STRACE: &[Need] = &[Need::Root, Need::Program("strace")];
+
     vec![
         (&[], minority("kill", |world, rng| of_one(world, rng, kill::begin), 100..=8_000)),
         (&[], minority("kill-minority", |world, rng| of_minority(world, rng, kill::begin), 100..=6_000)),

@@ -195,11 +195,13 @@ impl Run {
                 message.fail(&kind, expected, &shown);
                 continue;
             }
+
             message.equal(
                 "the presence of a message's next time",
                 matches!(state.as_str(), "scheduled" | "retrying"),
                 shown.next_time.is_some(),
             );
+
             let reason = shown.unknown_reason().as_str_name().trim_start_matches("UNKNOWN_REASON_").to_lowercase();
             let is_reason_right = match state.as_str() {
                 "unknown" => self.model.is_unknown_because(subscription, place, &reason),
@@ -209,6 +211,7 @@ impl Run {
                 let described = self.model.describe(subscription, place);
                 message.fail(&format!("a message that is {described} has the reason {reason}"), described, &shown);
             }
+
             if let "running" | "retrying" | "dead" = state.as_str() {
                 let entry = &subscription.entries[&place];
                 let attempts = entry.failed_attempts + u32::from(entry.state == State::Held);

@@ -160,6 +160,7 @@ impl Checks {
         let sick = view.topics[TOPIC].partitions[0].replicas[0];
         let position = self.access.servers().iter().position(|server| *server == view.nodes[&sick].address);
         let machine = self.access.nodes()[position.ok_or("a node has an unknown address")?];
+
         let hangs = rng.bool();
         let sickness = if hangs { Order::HangDisk(machine) } else { Order::SlowDisk(machine, rng.u64(100..1_000)) };
         self.order(sickness.clone()).await?;
@@ -167,6 +168,7 @@ impl Checks {
             // The slow node is the preferred leader, so the others will try to give the partition back.
             let _ = timeout(CALL_TIME, cluster.transfer_leader(TOPIC, 0, None)).await;
         }
+
         let began = Instant::now();
         let mut settled_since = Instant::now();
         let mut terms = 0;
@@ -189,6 +191,7 @@ impl Checks {
             };
             settled_since = Instant::now();
         }
+
         let is_settled = settled_since.elapsed() >= SETTLED_FOR;
         self.order(Order::HealDisk(machine)).await?;
         if is_settled { Ok(()) } else { Err(format!("only node {sick} is sick, by {sickness:?}, but {why}")) }

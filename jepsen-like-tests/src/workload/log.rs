@@ -131,12 +131,14 @@ pub(super) async fn publish(course: RunState, process: &'static str, deadline: D
     course.reached(Stage::Faults).await;
     let window = Arc::new(Semaphore::new(load.window));
     let mut number = 0;
+
     while course.stage() <= Stage::Calm {
         let has_api_key = course.access().has_api_key();
         let Ok(publisher) = publisher(&course, deadline, &load).await else {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
+
         // Reconnects when an API key becomes available.
         while course.stage() <= Stage::Calm && course.access().has_api_key() == has_api_key {
             for _ in 0..fastrand::usize(load.burst.clone()) {
@@ -155,11 +157,13 @@ pub(super) async fn publish(course: RunState, process: &'static str, deadline: D
             let pause_ms = if load.is_quiet(&course) { QUIET_PAUSE_MS } else { load.pause_ms.clone() };
             tokio::time::sleep(Duration::from_millis(fastrand::u64(pause_ms))).await;
         }
+
         let totals = publisher.close().await;
         let repeated = Action::Repeated { batches: totals.repeated_batches, recognised: totals.duplicates };
         course.recorder().remark(process, repeated);
     }
-    // All permits are back when the last outcome is recorded.
+
+    // Waits for the messages in flight: the window has all its permits back when the last outcome is recorded.
     let _ = window.acquire_many(u32::try_from(load.window).unwrap_or(u32::MAX)).await;
 }
 

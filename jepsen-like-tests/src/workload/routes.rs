@@ -89,6 +89,7 @@ async fn publish(course: RunState, process: &'static str, load: Load) {
             Err(_) => sleep(PAUSE).await,
         }
     };
+
     let action = |message: &String, why| Action::Input { message: message.clone(), why };
     let mut numbers = 1_u64..;
     let mut failing = 0;
@@ -105,6 +106,7 @@ async fn publish(course: RunState, process: &'static str, load: Load) {
             messages.push(Message::new(text.clone()).ordering_key(key));
             begun.push((course.recorder().invoke(process, action(&text, String::new())), text));
         }
+
         for ((op, text), outcome) in begun.into_iter().zip(publisher.publish_all(messages).await) {
             let (phase, why) = match outcome {
                 Ok(_) => (Phase::Ok, String::new()),

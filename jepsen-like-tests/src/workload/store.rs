@@ -79,6 +79,7 @@ async fn write(course: RunState, process: &'static str, writer: u64, load: Load)
     course.reached(Stage::Faults).await;
     let Ok(store) = course.client().map(|client| client.store(STORE)) else { return };
     let mut known = BTreeMap::<String, (Option<u64>, Version)>::new();
+
     for count in (1_u64..).take_while(|_| course.stage() <= Stage::Calm) {
         let key = random_key();
         let value = (fastrand::u8(..4) > 0).then_some(count * 10 + writer);
@@ -87,12 +88,14 @@ async fn write(course: RunState, process: &'static str, writer: u64, load: Load)
         {
             known.insert(key.clone(), found);
         }
+
         let (before, revision) = known.get(&key).copied().unwrap_or_default();
         let (operation, expected) = if fastrand::bool() {
             (ValueOperation::Swap(before, value), revision.into())
         } else {
             (ValueOperation::Set(value), Expected::Any)
         };
+
         let op = course.recorder().invoke(process, on_key(&key, operation));
         let written = match value {
             Some(value) => store.put_if(&key, value.to_string(), expected).await,
@@ -105,6 +108,7 @@ async fn write(course: RunState, process: &'static str, writer: u64, load: Load)
             Err(_) => (Phase::Unknown, operation),
         };
         course.recorder().end(&op, phase, on_key(&key, operation));
+
         known.extend(written.map(|revision| (key, (value, revision))));
         sleep(pause(&course, &load)).await;
     }

@@ -434,6 +434,7 @@ fn make_nodes(scale: &Scale, host: &Host, network: Option<&Network>, directory: 
         .zip(ids.map(addresses))
         .map(|(id, addresses)| Node::new(id, directory.join(format!("n{id}")), addresses))
         .collect();
+
     let voters: Vec<String> = nodes.iter().map(|node| format!("{}={}", node.id, node.peer)).collect();
     for node in &mut nodes {
         let failed = |error: std::io::Error| format!("{}: {error}", node.directory.display());
@@ -448,6 +449,7 @@ fn make_nodes(scale: &Scale, host: &Host, network: Option<&Network>, directory: 
             let name = format!("{}-n{}", leftovers::own_prefix(), node.id);
             node.memory = Some(MemoryGroup::new(&name).map_err(failed)?);
         }
+
         node.namespace = network.map(|network| network.namespace(node.id));
         node.settings.extend(scale.threads.map(|threads| format!("limits.threads={threads}")));
         node.settings.extend(scale.has_zones.then(|| format!("node.zone=z{}", node.id)));
@@ -456,6 +458,7 @@ fn make_nodes(scale: &Scale, host: &Host, network: Option<&Network>, directory: 
             tool::run(&[&scale.quorate.display().to_string(), "master-key", "create", &file])?;
             node.settings.push(format!("storage.key_file={file}"));
         }
+
         node.runs_older = scale.older.is_some();
         node.write_config(&Membership::InitialVoters(&voters), scale.suspect_after_ms).map_err(failed)?;
     }

@@ -70,6 +70,7 @@ fn backlog_and_age_are_right_with_priorities_delays_retries_filters_and_a_failov
             let spec = SubscriptionSpec { filter, ..SubscriptionSpec::named(name, "all") };
             it.client.subscriptions().create(spec).await.unwrap();
         }
+
         let mut rng = fastrand::Rng::with_seed(70);
         let mut end = 0;
         let mut counted = ["all", "odd", "odd-unread"].map(|name| (name, Unsettled::new()));
@@ -88,6 +89,7 @@ fn backlog_and_age_are_right_with_priorities_delays_retries_filters_and_a_failov
             }
             end += messages.len() as u64;
             it.publish("all", messages).await;
+
             if round == 18 {
                 it.client.messages().purge("all", Start::Offset(end / 2), &[]).await.unwrap();
                 counted.iter_mut().for_each(|(_, unsettled)| unsettled.retain(|offset, _| *offset >= end / 2));
@@ -96,6 +98,7 @@ fn backlog_and_age_are_right_with_priorities_delays_retries_filters_and_a_failov
                 it.world(move |world| world.kill(leader)).await;
                 sleep(15 * SECOND).await;
             }
+
             for (name, unsettled) in &mut counted {
                 if *name != "odd-unread" && round > 3 {
                     work(&it, name, unsettled, &mut rng).await;

@@ -59,6 +59,7 @@ async fn drain(client: &Client, subscriptions: Subscriptions, queue: &str, used:
         ..SubscriptionSpec::named(queue, queue)
     };
     subscriptions.create(spec).await.unwrap();
+
     let done = Arc::<Mutex<BTreeSet<String>>>::default();
     let _running: JoinSet<()> =
         workers.iter().map(|worker| work(client.clone(), queue.to_owned(), *worker, Arc::clone(&done))).collect();
@@ -66,11 +67,13 @@ async fn drain(client: &Client, subscriptions: Subscriptions, queue: &str, used:
     while progress().await.values().any(|it| it.consumers.len() < workers.len()) {
         sleep(Duration::from_millis(100)).await;
     }
+
     let publisher = client.publisher(queue).build().await.unwrap();
     let began = Instant::now();
     for job in 0..JOBS {
         drop(publisher.send(Message::new(job.to_string()).partition(job % used)).await.unwrap());
     }
+
     let mut unhealthy = BTreeMap::new();
     let count = || u32::try_from(done.lock().len()).unwrap();
     while count() < JOBS - 1 {
@@ -83,6 +86,7 @@ async fn drain(client: &Client, subscriptions: Subscriptions, queue: &str, used:
         }
         sleep(Duration::from_millis(250)).await;
     }
+
     let time = began.elapsed();
     let letters = client.reader(dead).from(Start::Earliest).stop_at_end().build().await.unwrap();
     let dead = letters.map(|letter| String::from_utf8(letter.unwrap().data.to_vec()).unwrap()).collect().await;

@@ -64,6 +64,7 @@ fn leaders_leave_a_zone_that_is_cut_off_and_return_once_without_a_loss() {
                 .unwrap();
             assert!(cluster.set_leader_zone(Some("z9")).await.unwrap_err().is(Reason::InvalidArgument));
             cluster.set_leader_zone(Some("z2")).await.unwrap();
+
             let publisher = scenario.client.publisher("log").build().await.unwrap();
             let mut acknowledged = Vec::new();
             let mut terms = Vec::new();
@@ -79,6 +80,7 @@ fn leaders_leave_a_zone_that_is_cut_off_and_return_once_without_a_loss() {
                 assert_eq!(leaders(&scenario).await, settled, "leaders flap");
                 terms.push(settled.iter().map(|(_, term)| term).sum::<u64>());
             }
+
             assert!(terms[2] - terms[0] <= 3 * 4, "{terms:?}");
             let mut read = Vec::from_iter(scenario.read("log").await.iter().map(|it| it.ordering_key().to_owned()));
             read.sort();

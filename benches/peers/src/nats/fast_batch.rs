@@ -59,9 +59,11 @@ async fn batch(
         let reply = format!("{inbox}.{flow}.fail.{sequence}.{operation}.$FI");
         client.publish_with_reply(subject.clone(), reply, payload).await.map_err(|error| error.to_string())
     };
+
     unacknowledged.push_back((1, first.1));
     let mut answers = client.subscribe(format!("{inbox}.>")).await.map_err(|error| error.to_string())?;
     send(1, START, first.0).await?;
+
     let mut sequence = 1;
     let mut is_active = true;
     let mut checks = tokio::time::interval(IDLE);
@@ -83,6 +85,7 @@ async fn batch(
             _ = checks.tick() => if !std::mem::take(&mut is_active) { break },
         }
     }
+
     send(sequence + 1, COMMIT, Bytes::new()).await?;
     let committed = async {
         while acknowledged(answers.next().await)?.is_some() {}

@@ -62,10 +62,12 @@ impl Load {
         let in_flight_max = (arguments.in_flight_bytes / arguments.entry_bytes).max(1);
         let total = (arguments.total_mib << 20) / entry_bytes;
         let mut rng = fastrand::Rng::with_seed(8);
+
         for number in 0..usize::try_from(total).expect("a run fits into memory") {
             while waiting.len() >= in_flight_max {
                 self.acknowledged(&durable, &mut waiting);
             }
+
             let at = rng.usize(0..BODIES_BYTES);
             let body = self.bodies.slice(at..at + arguments.entry_bytes);
             let replica = number % self.logs.len();
@@ -82,6 +84,7 @@ impl Load {
                     let _ = done.send(());
                 }),
             );
+
             let keeps_all = arguments.keep_every > 0 && replica.is_multiple_of(arguments.keep_every);
             let keep = (arguments.retain_mib << 20) / entry_bytes;
             // Purges a sixteenth at a time, like retention by segments.
@@ -89,6 +92,7 @@ impl Load {
                 log.purge_to(log.next - keep);
             }
         }
+
         while !waiting.is_empty() {
             self.acknowledged(&durable, &mut waiting);
         }

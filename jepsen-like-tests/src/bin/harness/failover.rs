@@ -116,11 +116,12 @@ fn options(arguments: &Arguments, kinds: Vec<Kind<RealWorld>>) -> Result<Options
         burst: 1..=1,
         pause_ms: 2..6,
         lulls: None,
-        // The SDK's default. The client has to detect a dead leader earlier by itself.
+        // This timeout is the SDK's default, so the client has to detect a dead leader without its help.
         attempt_ms: 10_000..=10_000,
         snapshot_pause_ms: 20_000..30_000,
         snapshot_pause_each: Duration::ZERO,
     };
+
     let seconds = 0..=SECONDS_PER_FAULT * u64::from(kills);
     let schedule = Schedule { kinds, timing: TIMING, seed, seconds, times: kills, skipped: BTreeSet::new() };
     let quorate = arguments.quorate.clone().map_or_else(quorate_beside_this_program, Ok)?;

@@ -128,6 +128,7 @@ impl Arguments {
                 "fail: two runs of this seed differ, and a third".clone_into(&mut verdict);
             }
         }
+
         {
             let mut sum = sum.lock();
             sum.twice += u64::from(twice);
@@ -140,6 +141,7 @@ impl Arguments {
                 _ => sum.failed.push(seed),
             }
         }
+
         if verdict != "pass" {
             let mut out = io::stdout().lock();
             writeln!(out, "seed {seed}: {verdict}")?;

@@ -66,12 +66,14 @@ impl Arguments {
         let delivery = Delivery { delay_ms: self.round_trip_ms / 2, jitter_ms: 0, twice_percent: 0 };
         let all = [&OF_PREFERRED[..4], &OF_OTHERS].concat();
         world.slow_down(&all, delivery, 0)?;
+
         let (cuts, ordered) = mpsc::channel();
         let (results, result) = mpsc::channel();
         let access = world.access();
         let time = Duration::from_secs(self.seconds);
         let work = async move { Workload::start(access.client()?).await?.run(time, cuts).await };
         world.client("publisher", work.map(move |outcome| drop(results.send(outcome))).boxed());
+
         while !world.step()? {
             // The switch that delays packets would also deliver those of a cut link.
             match ordered.try_recv() {
@@ -117,10 +119,13 @@ impl Workload {
             "elections",
             "of them late",
         ]);
+
         for (phase, cut) in [("all zones", None), ("preferred zone cut off", Some(true)), ("it is back", Some(false))] {
             let (_, before) = self.leaders().await?;
             cut.map(|cut| cuts.send(cut)).transpose()?;
             let began = Instant::now();
+
+            // Publishes until the preferred zone leads all partitions, or none while it is cut off.
             let wanted = if cut == Some(true) { 0 } else { PARTITIONS as usize };
             let mut longest = Duration::ZERO;
             let settled = loop {
@@ -133,6 +138,7 @@ impl Workload {
                     _ => {}
                 }
             };
+
             let latencies = self.publish(time).await?;
             let (_, after) = self.leaders().await?;
             let [p50, p99, max] = [50, 99, 100].map(|percent| latencies[(latencies.len() - 1) * percent / 100]);
@@ -142,6 +148,7 @@ impl Workload {
             );
             late_elections += after - settled;
         }
+
         let reader = self.client.reader(TOPIC).stop_at_end().build().await?;
         let mut read: Vec<Option<u64>> = reader.map_ok(|it| it.ordering_key().parse().ok()).try_collect().await?;
         read.sort_unstable();

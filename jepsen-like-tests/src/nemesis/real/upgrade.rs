@@ -114,6 +114,7 @@ impl Upgrade {
 impl Fault<RealWorld> for Upgrade {
     fn advance(&mut self, world: &mut RealWorld) -> Result<bool, String> {
         self.older_client.advance()?;
+
         if let Some(node) = self.refusing {
             if !world.is_running(node) {
                 let output = world.output(node);
@@ -130,6 +131,7 @@ impl Fault<RealWorld> for Upgrade {
             }
             return Ok(false);
         }
+
         if let Some(step) = self.stopping {
             let (Step::Forward(node) | Step::Back(node) | Step::TooLate(node)) = step;
             if !world.is_running(node) {
@@ -138,6 +140,7 @@ impl Fault<RealWorld> for Upgrade {
             }
             return Ok(false);
         }
+
         if world.now_ms() < self.next_ms {
             return Ok(false);
         }

@@ -204,6 +204,7 @@ impl Driver {
         model: &Model,
     ) -> Result<(), Refusal> {
         let subscription = name.to_string();
+
         match action {
             Action::Ack => {
                 let count = ack_ids.len();

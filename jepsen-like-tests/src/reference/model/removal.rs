@@ -325,11 +325,13 @@ impl Model {
                 return Err(Mismatch::new(&format!("a removed message that is {keeper}"), name, detail));
             }
         }
+
         for place in places.iter().copied() {
             let Some(topic) = self.topics.get_mut(&name) else { continue };
             let Some(message) = topic.messages.get(&place) else { continue };
             let texts = self.texts.iter_mut().filter(|text| text.owner == message.content.data);
             texts.for_each(|text| text.was_cleaned_up = true);
+
             // Every removal of an unhandled job is counted, and so is each message or letter that a subscription owed.
             let is_unhandled = !message.is_handled || message.is_abandoned;
             topic.removed_unhandled += u64::from(topic.settings.is_queue && is_unhandled);
@@ -344,6 +346,7 @@ impl Model {
                     _ => subscription.removed_unwanted += 1,
                 }
             }
+
             topic.partitions[place.partition as usize].removals_ms.push(self.now_ms);
             // The removal of the oldest message also frees the deleted ones before it.
             if topic.messages_in(place.partition).next().is_some_and(|(oldest, _)| *oldest == place) {
@@ -351,6 +354,7 @@ impl Model {
             }
             self.forget(name, place);
         }
+
         self.do_background_work();
         Ok(())
     }

@@ -76,6 +76,7 @@ pub(super) async fn run(course: RunState, process: &'static str, load: Load, rec
     let mut member = Member::default();
     let mut cursors = Vec::new();
     let mut commits = Commits { count: 0, recovery };
+
     while course.stage() <= Stage::Calm || !commits.recovery.is_complete() {
         let former = member.clone();
         let cursor = cursors.pop();
@@ -85,7 +86,7 @@ pub(super) async fn run(course: RunState, process: &'static str, load: Load, rec
             has_joined.store(true, Ordering::Relaxed);
             joined
         };
-        // These commits race with the next generation.
+        // The member commits in its former generation while it joins, so that the commits race with the next one.
         let committing = async {
             while let Some(cursor) = cursor.as_ref().filter(|_| !has_joined.load(Ordering::Relaxed))
                 && former.commit(&mut late_link, cursor, &mut commits).await.is_ok()
@@ -95,6 +96,7 @@ pub(super) async fn run(course: RunState, process: &'static str, load: Load, rec
         if let Some(cursor) = cursor.filter(|_| member.generation > former.generation) {
             let _ = former.commit(&mut late_link, &cursor, &mut commits).await;
         }
+
         cursors.clear();
         let outcome = match joined {
             Ok(partitions) => member.consume(&mut link, &partitions, &mut cursors, &mut commits, &load).await,
@@ -202,6 +204,7 @@ impl Member {
             topics: vec![OffsetCommitRequestTopic { name: PLAIN.to_owned(), partitions: vec![offset] }],
             ..Default::default()
         };
+
         let action = KafkaAction::CommitOffset { generation, partition, note };
         let op = link.course.recorder().invoke(link.process, action.clone().into());
         let outcome = link.attempt(&coordinator(), 8, &request, ATTEMPT_TIMEOUT).await.map(drop);
@@ -211,6 +214,7 @@ impl Member {
             Err(_) => Phase::Fail,
         };
         link.course.recorder().end(&op, phase, action.into());
+
         if link.course.stage() >= Stage::Calm {
             commits.recovery.has_committed.fetch_or(phase == Phase::Ok, Ordering::Relaxed);
             commits.recovery.has_fenced.fetch_or(phase == Phase::Fail, Ordering::Relaxed);

@@ -53,6 +53,7 @@ pub(super) async fn run(course: RunState, process: &'static str, protocol: Proto
     let mut number = 0;
     // A producer that can't commit after the faults fails the run.
     let mut has_recovered = false;
+
     while course.stage() <= Stage::Calm || !has_recovered {
         sleep(transactions::pause(&course, &load)).await;
         let Some(mut instance) = current.take() else {
@@ -66,6 +67,7 @@ pub(super) async fn run(course: RunState, process: &'static str, protocol: Proto
             }
             continue;
         };
+
         number += 1;
         let action = |records| KafkaAction::Transaction { id: process.to_owned(), number, records }.into();
         let op = course.recorder().invoke(process, action(Vec::new()));
@@ -80,6 +82,7 @@ pub(super) async fn run(course: RunState, process: &'static str, protocol: Proto
             Ok(()) => (Phase::Fail, instance.abort(&mut link, &mut racing, number, &mut records).await),
         };
         course.recorder().end(&op, phase, action(records));
+
         has_recovered |= phase == Phase::Ok && course.stage() >= Stage::Calm;
         let is_safe = protocol == Protocol::EpochPerTransaction || (phase == Phase::Ok && link.uncertain == uncertain);
         current = outcome
@@ -141,6 +144,7 @@ impl Instance {
         let id = self.id.clone();
         let producer_id = self.producer_id;
         let producer_epoch = self.epoch;
+
         if self.protocol == Protocol::Classic {
             let partitions = (0..PARTITIONS.cast_signed()).collect();
             let request = AddPartitionsToTxnRequest {
@@ -158,9 +162,11 @@ impl Instance {
             };
             link.retry(&self.coordinator(), 3, &request).await?;
         }
+
         for partition in (0..PARTITIONS).chain(fastrand::bool().then_some(0)) {
             self.produce(link, partition, number, records).await?;
         }
+
         let offset = TxnOffsetCommitRequestPartition { committed_offset: number, ..Default::default() };
         let request = TxnOffsetCommitRequest {
             transactional_id: id.clone(),

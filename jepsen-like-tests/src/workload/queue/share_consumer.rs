@@ -114,6 +114,7 @@ impl Session<'_> {
                 }
             }
         }
+
         let partition =
             |(partition_index, acknowledgement_batches)| FetchPartition { partition_index, acknowledgement_batches };
         let request = ShareFetchRequest {
@@ -129,6 +130,7 @@ impl Session<'_> {
         let response = timeout(ATTEMPT_TIMEOUT, self.client.call(2, &request)).await.ok().and_then(Result::ok);
         let response = response.filter(|response| !response.error_code.is_error());
         let answers = response.map(|it| Vec::from_iter(it.responses.into_iter().flat_map(|topic| topic.partitions)));
+
         for (op, held, kind) in begun {
             // An error of a partition doesn't say which of its acknowledgements have taken effect.
             let mut answers = answers.iter().flatten();
@@ -137,6 +139,7 @@ impl Session<'_> {
             let (phase, settled) = if is_done { (Phase::Ok, Some(Settled::Done)) } else { (Phase::Unknown, None) };
             self.course.recorder().end(&op, phase, self.action(&held, kind, settled));
         }
+
         let answers = answers?;
         answers.iter().for_each(|answer| self.take(answer));
         Some(answers.iter().filter(|it| it.error_code.is_error()).map(|it| it.partition_index).collect())

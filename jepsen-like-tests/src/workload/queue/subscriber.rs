@@ -178,6 +178,7 @@ impl Stream<'_> {
     fn take(&mut self, delivery: Delivery) {
         let now = Instant::now();
         self.forgotten.retain(|(until, _)| *until > now);
+
         let message = &delivery.message;
         let seen = what_was_seen(message);
         let key = String::from_utf8_lossy(&message.ordering_key).into_owned();
@@ -193,6 +194,7 @@ impl Stream<'_> {
             attempt: delivery.attempt,
         };
         let number = self.course.recorder().occurrence(&self.name, action);
+
         let taken = Taken {
             course: self.course.clone(),
             name: Arc::clone(&self.name),
@@ -200,6 +202,7 @@ impl Stream<'_> {
             message,
             number,
         };
+
         let is_redeliverable =
             delivery.message.expire_at_ms.is_none() && self.role.max_attempts.is_none_or(|max| delivery.attempt < max);
         let is_early = is_redeliverable && self.redeliverable < FORGOTTEN_FIRST;

@@ -167,6 +167,7 @@ impl Node {
     pub(super) fn start(&mut self, quorate: &Path) -> io::Result<()> {
         let log = File::options().create(true).append(true).open(self.log())?;
         self.log_from = log.metadata()?.len();
+
         let mut words: Vec<String> = Vec::new();
         if let Some(namespace) = &self.namespace {
             words.extend(["nsenter".to_owned(), format!("--net=/run/netns/{namespace}")]);
@@ -183,12 +184,14 @@ impl Node {
         if std::mem::take(&mut self.scrubs_once_started) {
             words.extend(["--set", "storage.scrub_interval_ms=4s"].map(str::to_owned));
         }
+
         let mut command = Command::new(&words[0]);
         let ours =
             std::env::vars_os().map(|(name, _)| name).filter(|name| name.to_string_lossy().starts_with("QUORATE_"));
-        // A planted bug is to take effect in the nodes.
+        // The node inherits none of Quorate's variables, except the variable that turns a planted bug on.
         let ours = ours.filter(|name| name != "QUORATE_SABOTAGE");
         ours.for_each(|name| _ = command.env_remove(name));
+
         command.args(&words[1..]).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let process = command.spawn()?;
         if let Some(memory) = &mut self.memory {

@@ -60,6 +60,7 @@ impl SimWorld {
         let disks = self.kept.lock();
         let mut nodes = Vec::new();
         let present: Vec<u64> = self.machines.iter().map(|machine| machine.lock().number).collect();
+
         for group in map.groups() {
             // The good copy must be neither on a lost disk, nor on a replica that a move may delete.
             let stays = |replica: &&Replica| {
@@ -73,6 +74,7 @@ impl SimWorld {
                 .filter(stays)
                 .filter_map(|replica| Some((*replica, disks.get(&replica.node.get())?)));
             let replicas: Vec<(Replica, &SimDisk)> = replicas.collect();
+
             // A drain shrinks a metadata group of five to three, and no new replica copies the entries.
             let good_copies = 1 + replicas.len().saturating_sub(REPLICAS_KEPT);
             for _ in 0..rng.usize(1..=ENTRIES_PER_GROUP_MAX) {
@@ -80,6 +82,7 @@ impl SimWorld {
                 else {
                     continue;
                 };
+
                 let copy = |(replica, disk): &(Replica, &SimDisk)| {
                     let original = disk.durable_entry(replica.id, index)?.ok()?;
                     let is_committed = disk.committed_entries(replica.id).contains(&index);

@@ -79,6 +79,7 @@ pub(super) async fn run_node(state: Machine, stop: Stop, kept: Disks, running: R
     if let Some((disk, config)) = outdated {
         run_outdated(disk, config).await?;
     }
+
     let (disk, config, level, clock_off_s, rewrites) = {
         let state = state.lock();
         (state.disk.clone(), state.config.clone(), state.level, Arc::clone(&state.clock_off_s), state.rewrites)
@@ -93,6 +94,7 @@ pub(super) async fn run_node(state: Machine, stop: Stop, kept: Disks, running: R
             started => break started.map_err(|error| format!("the node of {data_dir} did not start: {error}"))?,
         }
     };
+
     let id = node.id();
     state.lock().number = id.get();
     kept.lock().insert(id.get(), disk);
@@ -100,6 +102,7 @@ pub(super) async fn run_node(state: Machine, stop: Stop, kept: Disks, running: R
     if state.lock().tiers_topics {
         tokio::spawn(super::tiers::run(node.groups().clone(), running.clone()));
     }
+
     let mut told = stop.subscribe();
     let failure = async {
         if !rewrites {
@@ -114,6 +117,7 @@ pub(super) async fn run_node(state: Machine, stop: Stop, kept: Disks, running: R
         failure = failure => return Err(format!("node {id} gave up: {failure}")),
         _ = told.wait_for(|order| *order == StopState::Stop) => {}
     }
+
     drop(registration);
     node.shutdown().await;
     stop.send_replace(StopState::Stopped);

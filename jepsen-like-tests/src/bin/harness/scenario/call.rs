@@ -43,6 +43,7 @@ impl Caller {
         let client = &self.client;
         let timeout = self.timeout;
         let message = |data: &str| Message::new(data.to_owned());
+
         match *words {
             ["get", topic] => _ = client.topics().get(topic).await?,
             ["delete", topic] => client.topics().delete(topic).await?,
