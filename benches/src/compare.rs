@@ -35,8 +35,14 @@ pub struct Compare {
     only: Vec<String>,
 }
 
-/// One of the two kinds of cluster: its name, its binary, and the options of `quorate dev`.
-type Side<'a> = (&'static str, &'a Path, &'static [&'static str]);
+/// One of the two kinds of cluster that are compared.
+#[derive(Clone, Copy)]
+struct Side<'a> {
+    name: &'static str,
+    quorate: &'a Path,
+    /// The options of `quorate dev`.
+    options: &'static [&'static str],
+}
 
 /// The figures of one run.
 #[derive(Clone, Copy, Default)]
@@ -94,11 +100,11 @@ impl Compare {
         let sides: [Side<'_>; 2] = match &self.before {
             Some(before) => {
                 println!("before: {}\nnow: {}\n", build_of(before)?, build_of(quorate)?);
-                [("before", before, &[]), ("now", quorate, &[])]
+                [Side { name: "before", quorate: before, options: &[] }, Side { name: "now", quorate, options: &[] }]
             }
             None => {
                 println!("{}\n", build_of(quorate)?);
-                [("open", quorate, &[]), ("closed", quorate, &["--secure"])]
+                [Side { name: "open", quorate, options: &[] }, Side { name: "closed", quorate, options: &["--secure"] }]
             }
         };
 
@@ -124,18 +130,18 @@ impl Compare {
             rows.extend(rows_of(load, &samples));
         }
 
-        let [before, now] = sides.map(|(name, ..)| name);
+        let [before, now] = sides.map(|side| side.name);
         let ratio = format!("{now} / {before}, median (min–max)");
         println!("{}", markdown(&["load", "figure", before, now, &ratio], &rows));
         Ok(())
     }
 
-    fn measure(&self, load: &Load, (_, quorate, options): Side<'_>) -> Result<Sample, Failure> {
+    fn measure(&self, load: &Load, side: Side<'_>) -> Result<Sample, Failure> {
         let disk_rate = match load.may_saturate_disk() {
             true => Some(disk::replicated_bytes_per_second(&std::env::temp_dir())? / MESSAGE_BYTES as f64),
             false => None,
         };
-        let cluster = Cluster::start_with(quorate, 3, options)?;
+        let cluster = Cluster::start_with(side.quorate, 3, side.options)?;
         load.prepare(&cluster, self.seconds.into())?;
 
         let before = cluster.processor_time()?;

@@ -76,7 +76,8 @@ fn expected<W: World>(world: &W, job: Job, kinds: &[Kind<W>], load: &Load) -> Ex
 fn play<W: World>(
     world: &mut W,
     recorder: &Recorder,
-    (job, load): (Job, &Load),
+    job: Job,
+    load: &Load,
     schedule: &Schedule<W>,
     pace: &Pace,
     closing: closing::Plan,

@@ -161,15 +161,11 @@ impl Workload {
         let until = Instant::now() + self.duration;
         let mut running = JoinSet::new();
         for publish in lanes {
-            let payloads = (text.clone(), self.message_bytes);
+            let publishing =
+                lane(Arc::clone(publish), followed.cloned(), text.clone(), self.message_bytes, self.in_flight, until);
             // tokio's cooperative scheduling would interrupt a lane every few dozen messages, and the rest would be
             // polled for nothing.
-            running.spawn(unconstrained(lane(
-                (Arc::clone(publish), followed.cloned()),
-                payloads,
-                self.in_flight,
-                until,
-            )));
+            running.spawn(unconstrained(publishing));
         }
         let mut latency = histogram()?;
         let mut errors = BTreeMap::new();
@@ -191,8 +187,10 @@ impl Workload {
 }
 
 async fn lane(
-    (publish, followed): (Publish, Option<Followed>),
-    (text, message_bytes): (Bytes, usize),
+    publish: Publish,
+    followed: Option<Followed>,
+    text: Bytes,
+    message_bytes: usize,
     in_flight: usize,
     until: Instant,
 ) -> Result<Lane, Failure> {

@@ -38,10 +38,10 @@ pub(super) fn check(operations: &Operations<'_>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::{IN_TRANSIT_MS, check};
-    use crate::checker::script::Script;
+    use crate::checker::script::{Record, Script, record};
     use crate::history::{Phase, Settled};
 
-    const M1: (u64, &str, &str) = (0, "m1", "");
+    const M1: Record = record(0, "m1");
 
     fn taken(attempt: u32) -> (Script, u64) {
         Script::new().subscription("s", false).published("m1", 0).deliver("c", "s", M1, attempt)

@@ -83,13 +83,13 @@ mod tests {
 
     use super::check;
     use crate::checker::Operations;
-    use crate::checker::script::Script;
+    use crate::checker::script::{Script, record};
     use crate::history::{Action, Counters, Phase, Settled};
 
     /// Two messages without a region, of which the first is acknowledged.
     fn script() -> Script {
         let script = Script::new().filtered("s", false, "eu").published("m1", 0).published("m2", 1);
-        let (script, delivery) = script.deliver("c", "s", (0, "m1", ""), 1);
+        let (script, delivery) = script.deliver("c", "s", record(0, "m1"), 1);
         script.acknowledge(delivery, Phase::Ok, Some(Settled::Done))
     }
 

@@ -264,7 +264,7 @@ fn faults(history: &History) -> BTreeMap<&str, (usize, usize)> {
 #[cfg(test)]
 mod tests {
     use super::{Expected, missing};
-    use crate::checker::script::Script;
+    use crate::checker::script::{Script, record};
     use crate::checker::{Operations, Verdict, judge};
     use crate::history::{Action, Counters, DeliveryOptions, Phase, Purpose, Settled};
 
@@ -328,8 +328,8 @@ mod tests {
         assert_eq!(lacks(&complete(expected())), 2, "there is none");
         let served = complete(expected()).subscription("s", false);
         assert_eq!(lacks(&served), 4, "nothing came of it");
-        let m1 = (0, "m1", "");
-        let m2 = (1, "m2", "");
+        let m1 = record(0, "m1");
+        let m2 = record(1, "m2");
         let (script, returned) = served.deliver("c", "s", m1, 1);
         let (script, _) = script.nack(returned, Phase::Ok, Some(Settled::Done)).deliver("c", "s", m2, 1);
         let (script, _) = script.deliver("c", "s", m2, 2);
@@ -344,7 +344,7 @@ mod tests {
         let before = lacks(&subscribed);
         let regions = |region: &str| DeliveryOptions { region: Some(region.to_owned()), ..DeliveryOptions::default() };
         let letters = Action::DeadLetters { seen: Vec::new(), why: String::new() };
-        let served = subscribed.published_on("m3", 2, regions("eu")).dead(0, "s", (2, "m3"), 3).remark(letters);
+        let served = subscribed.published_on("m3", 2, regions("eu")).dead(0, "s", record(2, "m3"), 3).remark(letters);
         assert_eq!(before - lacks(&served), 2, "a dead letter, and a read of them all");
         let all_wanted = Script::new().remark(Action::Plan(Expected::default())).filtered("s", false, "eu");
         let all_wanted = all_wanted.published_on("m1", 0, regions("eu"));
@@ -355,10 +355,10 @@ mod tests {
     #[test]
     fn a_run_must_cover_expired_messages() {
         let plan = || Script::new().remark(Action::Plan(Expected { expiries: true, ..Expected::default() }));
-        let expired = |taken: &str| {
+        let expired = |taken: &'static str| {
             let terms = DeliveryOptions { expiry_ms: Some(1_000), ..DeliveryOptions::default() };
             let script = plan().published_on("m1", 0, terms).published("m2", 1).at(5_000);
-            lacks(&script.deliver("c", "s", (0, taken, ""), 1).0)
+            lacks(&script.deliver("c", "s", record(0, taken), 1).0)
         };
         assert_eq!(expired("m1") - expired("m2"), 1);
     }

@@ -25,14 +25,14 @@ pub(super) fn check(operations: &Operations<'_>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::checker::script::Script;
+    use crate::checker::script::{Record, Script, record};
 
-    const M1: (u64, &str) = (0, "m1");
+    const M1: Record = record(0, "m1");
 
     #[test]
     fn a_message_must_be_dead_lettered_only_once() {
         assert_eq!(Script::new().dead(0, "s", M1, 3).complaints(check), 0);
-        assert_eq!(Script::new().dead(0, "s", M1, 3).dead(1, "s", (1, "m2"), 3).complaints(check), 0);
+        assert_eq!(Script::new().dead(0, "s", M1, 3).dead(1, "s", record(1, "m2"), 3).complaints(check), 0);
         assert_eq!(Script::new().dead(0, "s", M1, 3).dead(4, "s", M1, 3).complaints(check), 1);
         assert_eq!(
             Script::new().dead(0, "s", M1, 3).dead(4, "s", M1, 4).complaints(check),
@@ -49,6 +49,6 @@ mod tests {
 
     #[test]
     fn a_dead_letter_must_not_change_between_reads() {
-        assert_eq!(Script::new().dead(0, "s", M1, 3).dead(0, "s", (1, "m2"), 3).complaints(check), 1);
+        assert_eq!(Script::new().dead(0, "s", M1, 3).dead(0, "s", record(1, "m2"), 3).complaints(check), 1);
     }
 }

@@ -33,7 +33,7 @@ fn complaint(operations: &Operations<'_>, letter: &Letter<'_>) -> Option<String>
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::checker::script::Script;
+    use crate::checker::script::{Script, record};
     use crate::history::{DeliveryOptions, Phase};
 
     fn from(region: &str) -> Script {
@@ -43,22 +43,22 @@ mod tests {
 
     #[test]
     fn dead_lettering_before_the_maximum_attempts_is_a_violation() {
-        assert_eq!(from("eu").dead(0, "s", (0, "m1"), 3).complaints(check), 0);
-        assert_eq!(from("eu").dead(0, "s", (0, "m1"), 4).complaints(check), 0, "its outbox may have been full");
-        assert_eq!(from("eu").dead(0, "s", (0, "m1"), 2).complaints(check), 1);
+        assert_eq!(from("eu").dead(0, "s", record(0, "m1"), 3).complaints(check), 0);
+        assert_eq!(from("eu").dead(0, "s", record(0, "m1"), 4).complaints(check), 0, "its outbox may have been full");
+        assert_eq!(from("eu").dead(0, "s", record(0, "m1"), 2).complaints(check), 1);
     }
 
     #[test]
     fn a_dead_letter_must_match_a_published_message() {
-        assert_eq!(from("eu").dead(0, "s", (1, "m2"), 3).complaints(check), 1, "nobody sent it");
-        assert_eq!(from("eu").dead(0, "s", (1, "m1"), 3).complaints(check), 1, "it is elsewhere");
-        let failed = from("eu").publish("a", "m2", Phase::Fail, None).dead(0, "s", (1, "m2"), 3);
+        assert_eq!(from("eu").dead(0, "s", record(1, "m2"), 3).complaints(check), 1, "nobody sent it");
+        assert_eq!(from("eu").dead(0, "s", record(1, "m1"), 3).complaints(check), 1, "it is elsewhere");
+        let failed = from("eu").publish("a", "m2", Phase::Fail, None).dead(0, "s", record(1, "m2"), 3);
         assert_eq!(failed.complaints(check), 1);
     }
 
     #[test]
     fn a_dead_letter_needs_a_matching_filter_and_a_policy() {
-        assert_eq!(from("us").dead(0, "s", (0, "m1"), 3).complaints(check), 1);
-        assert_eq!(from("eu").dead(0, "t", (0, "m1"), 3).complaints(check), 1);
+        assert_eq!(from("us").dead(0, "s", record(0, "m1"), 3).complaints(check), 1);
+        assert_eq!(from("eu").dead(0, "t", record(0, "m1"), 3).complaints(check), 1);
     }
 }

@@ -28,12 +28,12 @@ fn complaint(operations: &Operations<'_>, delivery: &Delivery<'_>) -> Option<Str
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::checker::script::Script;
+    use crate::checker::script::{Script, record};
     use crate::history::Phase;
 
     #[test]
     fn a_delivery_must_match_a_published_message() {
-        let delivered = |script: Script| script.subscription("s", false).deliver("c", "s", (0, "m1", ""), 1).0;
+        let delivered = |script: Script| script.subscription("s", false).deliver("c", "s", record(0, "m1"), 1).0;
         assert_eq!(delivered(Script::new().published("m1", 0)).complaints(check), 0);
         assert_eq!(delivered(Script::new().pending("m1")).complaints(check), 0);
         assert_eq!(delivered(Script::new().publish("a", "m1", Phase::Unknown, None)).complaints(check), 0);

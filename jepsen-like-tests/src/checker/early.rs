@@ -23,7 +23,7 @@ pub(super) fn check(operations: &Operations<'_>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::checker::script::Script;
+    use crate::checker::script::{Script, record};
     use crate::history::{DeliveryOptions, Phase};
 
     fn delay(delay_ms: u64) -> DeliveryOptions {
@@ -34,7 +34,7 @@ mod tests {
     fn a_delayed_message_must_not_be_delivered_early() {
         let taken = |at, script: Script| {
             let script = script.subscription("s", false).published_on("m1", 0, delay(1_000));
-            script.at(at).deliver("c", "s", (0, "m1", ""), 1).0.complaints(check)
+            script.at(at).deliver("c", "s", record(0, "m1"), 1).0.complaints(check)
         };
         assert_eq!(taken(900, Script::new()), 1);
         assert_eq!(taken(1_000, Script::new()), 0);

@@ -21,13 +21,13 @@ pub(super) fn check(operations: &Operations<'_>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::{IN_TRANSIT_MS, check};
-    use crate::checker::script::Script;
+    use crate::checker::script::{Script, record};
     use crate::history::{DeliveryOptions, Phase};
 
     fn taken(at: u64, attempt: u32, script: Script) -> usize {
         let terms = DeliveryOptions { expiry_ms: Some(1_000), ..DeliveryOptions::default() };
         let script = script.at(50).subscription("s", false).published_on("m1", 0, terms).at(at);
-        script.deliver("c", "s", (0, "m1", ""), attempt).0.complaints(check)
+        script.deliver("c", "s", record(0, "m1"), attempt).0.complaints(check)
     }
 
     #[test]

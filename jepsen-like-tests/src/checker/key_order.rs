@@ -135,17 +135,17 @@ fn is_in_flight(earlier_delivery: &Delivery<'_>, taken: &Delivery<'_>, latest_at
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::checker::script::Script;
+    use crate::checker::script::{Record, Script, record};
     use crate::history::{DeliveryOptions, Phase, Settled};
 
-    const M1: (u64, &str, &str) = (0, "m1", "k");
-    const M2: (u64, &str, &str) = (1, "m2", "k");
+    const M1: Record = record(0, "m1").with_key("k");
+    const M2: Record = record(1, "m2").with_key("k");
 
     fn script() -> Script {
         Script::new().subscription("s", true).published("m1", 0).published("m2", 1)
     }
 
-    fn done(script: Script, subscriber: &str, message: (u64, &str, &str), attempt: u32) -> Script {
+    fn done(script: Script, subscriber: &str, message: Record, attempt: u32) -> Script {
         let (script, delivery) = script.deliver(subscriber, "s", message, attempt);
         script.acknowledge(delivery, Phase::Ok, Some(Settled::Done))
     }
@@ -198,7 +198,8 @@ mod tests {
     #[test]
     fn a_dead_letter_unblocks_its_key_after_the_last_attempt() {
         let third = || script().deliver("c", "s", M1, 3);
-        let then = |script: Script| script.deliver("d", "s", M2, 1).0.dead(0, "s", (0, "m1"), 3).complaints(check);
+        let then =
+            |script: Script| script.deliver("d", "s", M2, 1).0.dead(0, "s", record(0, "m1"), 3).complaints(check);
         let returned = |attempt| {
             let (script, delivery) = script().deliver("c", "s", M1, attempt);
             script.nack(delivery, Phase::Ok, Some(Settled::Done))
@@ -208,7 +209,7 @@ mod tests {
         assert_eq!(then(returned(2)), 0, "the last attempt reached no subscriber");
         let (script, delivery) = third();
         let (early, _) = script.deliver("d", "s", M2, 1);
-        let early = early.nack(delivery, Phase::Ok, Some(Settled::Done)).dead(0, "s", (0, "m1"), 3);
+        let early = early.nack(delivery, Phase::Ok, Some(Settled::Done)).dead(0, "s", record(0, "m1"), 3);
         assert_eq!(early.complaints(check), 1, "before it was returned");
         assert_eq!(returned(3).deliver("d", "s", M2, 1).0.complaints(check), 1, "it is no dead letter");
     }
@@ -229,7 +230,7 @@ mod tests {
     #[test]
     fn other_keys_and_unordered_subscriptions_are_not_constrained() {
         let (script, _) = script().deliver("c", "s", M1, 1);
-        let (script, _) = script.deliver("d", "s", (1, "m2", "another"), 1);
+        let (script, _) = script.deliver("d", "s", record(1, "m2").with_key("another"), 1);
         assert_eq!(script.complaints(check), 0);
         let plain = Script::new().subscription("s", false).published("m1", 0).published("m2", 1);
         assert_eq!(plain.deliver("c", "s", M2, 1).0.deliver("d", "s", M1, 1).0.complaints(check), 0);

@@ -57,10 +57,10 @@ fn was_in_transit(delivery: &Delivery<'_>, settled: &Settled<'_>, last_attempt: 
 #[cfg(test)]
 mod tests {
     use super::{IN_TRANSIT_MS, check};
-    use crate::checker::script::Script;
+    use crate::checker::script::{Record, Script, record};
     use crate::history::{Phase, Settled};
 
-    const M1: (u64, &str, &str) = (0, "m1", "");
+    const M1: Record = record(0, "m1");
 
     /// A message that was delivered and acknowledged.
     fn acknowledged(phase: Phase, settled: Settled) -> Script {
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn a_dead_letter_is_not_delivered_again() {
-        let dead = || acknowledged(Phase::Fail, Settled::LeaseLost).dead(0, "s", (0, "m1"), 3);
+        let dead = || acknowledged(Phase::Fail, Settled::LeaseLost).dead(0, "s", record(0, "m1"), 3);
         let arrives = |at, attempt| dead().at(at).deliver("d", "s", M1, attempt).0.complaints(check);
         assert_eq!(arrives(IN_TRANSIT_MS, 3), 0, "it was on its way");
         assert_eq!(arrives(IN_TRANSIT_MS, 4), 1, "the letter says how often it was tried");

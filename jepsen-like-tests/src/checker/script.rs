@@ -4,6 +4,25 @@ use crate::checker::Operations;
 use crate::history::{Action, DeadLetter, DeliveryOptions, History, Op, Phase, Purpose, Recorder, Seen, Settled};
 use crate::trace::Trace;
 
+/// A message at an offset of partition 0.
+#[derive(Clone, Copy)]
+pub(crate) struct Record {
+    offset: u64,
+    message: &'static str,
+    key: &'static str,
+}
+
+/// A record without an ordering key.
+pub(crate) const fn record(offset: u64, message: &'static str) -> Record {
+    Record { offset, message, key: "" }
+}
+
+impl Record {
+    pub(crate) const fn with_key(self, key: &'static str) -> Self {
+        Self { key, ..self }
+    }
+}
+
 /// A history that is written line by line.
 pub(crate) struct Script {
     pub(crate) trace: Trace,
@@ -121,20 +140,16 @@ impl Script {
     }
 
     /// A reader sees a dead letter that came from partition 0. `letter` is its offset in the dead-letter topic.
-    pub(crate) fn dead(self, letter: u64, subscription: &str, (offset, message): (u64, &str), attempts: u32) -> Self {
+    pub(crate) fn dead(self, letter: u64, subscription: &str, record: Record, attempts: u32) -> Self {
+        let Record { offset, message, .. } = record;
         let [subscription, message] = [subscription, message].map(ToOwned::to_owned);
         let letter = DeadLetter { letter, subscription, message, partition: 0, offset, attempts };
         self.remark(Action::DeadLetter { letter })
     }
 
     /// A subscriber receives a message of partition 0. Returns the delivery's operation number.
-    pub(crate) fn deliver(
-        self,
-        subscriber: &str,
-        subscription: &str,
-        (offset, message, key): (u64, &str, &str),
-        attempt: u32,
-    ) -> (Self, u64) {
+    pub(crate) fn deliver(self, subscriber: &str, subscription: &str, record: Record, attempt: u32) -> (Self, u64) {
+        let Record { offset, message, key } = record;
         let [subscription, message, key] = [subscription, message, key].map(ToOwned::to_owned);
         let action = Action::Deliver { subscription, message, partition: 0, offset, key, attempt };
         let number = self.recorder.occurrence(subscriber, action);

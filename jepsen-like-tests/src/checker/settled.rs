@@ -33,7 +33,7 @@ pub(super) fn check(history: &History, operations: &Operations<'_>) -> Vec<Strin
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::checker::script::Script;
+    use crate::checker::script::{Script, record};
     use crate::checker::{Operations, Verdict, judge};
     use crate::history::{Action, DeliveryOptions, Phase, Settled};
 
@@ -49,23 +49,23 @@ mod tests {
 
     #[test]
     fn every_message_is_acknowledged_in_every_subscription() {
-        let (script, delivery) = published().deliver("c", "s", (0, "m1", ""), 1);
+        let (script, delivery) = published().deliver("c", "s", record(0, "m1"), 1);
         let script = script.acknowledge(delivery, Phase::Ok, Some(Settled::Done));
         assert_eq!(complaints(script), 0);
         assert_eq!(complaints(published()), 1, "never delivered");
-        assert_eq!(complaints(published().deliver("c", "s", (0, "m1", ""), 1).0), 1, "never acknowledged");
+        assert_eq!(complaints(published().deliver("c", "s", record(0, "m1"), 1).0), 1, "never acknowledged");
         assert_eq!(complaints(published().subscription("t", false)), 2, "each subscription has it");
     }
 
     #[test]
     fn an_ack_with_unknown_outcome_settles_a_message_unless_it_is_redelivered() {
-        let (script, delivery) = published().deliver("c", "s", (0, "m1", ""), 1);
+        let (script, delivery) = published().deliver("c", "s", record(0, "m1"), 1);
         let script = script.acknowledge(delivery, Phase::Unknown, None);
         assert_eq!(complaints(script), 0);
-        let (script, delivery) = published().deliver("c", "s", (0, "m1", ""), 1);
+        let (script, delivery) = published().deliver("c", "s", record(0, "m1"), 1);
         let script = script.acknowledge(delivery, Phase::Unknown, None);
-        assert_eq!(complaints(script.deliver("c", "s", (0, "m1", ""), 1).0), 1);
-        let (script, delivery) = published().deliver("c", "s", (0, "m1", ""), 1);
+        assert_eq!(complaints(script.deliver("c", "s", record(0, "m1"), 1).0), 1);
+        let (script, delivery) = published().deliver("c", "s", record(0, "m1"), 1);
         assert_eq!(complaints(script.acknowledge(delivery, Phase::Fail, Some(Settled::LeaseLost))), 1);
     }
 
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn a_queue_may_free_a_message_only_if_it_is_settled() {
         let acknowledge = |script: Script, offset, message| {
-            let (script, delivery) = script.deliver("c", "s", (offset, message, ""), 1);
+            let (script, delivery) = script.deliver("c", "s", record(offset, message), 1);
             script.acknowledge(delivery, Phase::Ok, Some(Settled::Done))
         };
         let second_settled = || {
@@ -97,10 +97,10 @@ mod tests {
 
     #[test]
     fn a_dead_letter_is_settled_only_in_its_own_subscription() {
-        let taken = || published().deliver("c", "s", (0, "m1", ""), 3).0;
+        let taken = || published().deliver("c", "s", record(0, "m1"), 3).0;
         assert_eq!(complaints(taken()), 1);
-        assert_eq!(complaints(taken().dead(0, "s", (0, "m1"), 3)), 0);
-        assert_eq!(complaints(taken().dead(0, "t", (0, "m1"), 3)), 1);
+        assert_eq!(complaints(taken().dead(0, "s", record(0, "m1"), 3)), 0);
+        assert_eq!(complaints(taken().dead(0, "t", record(0, "m1"), 3)), 1);
     }
 
     #[test]

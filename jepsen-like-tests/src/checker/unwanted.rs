@@ -17,7 +17,7 @@ pub(super) fn check(operations: &Operations<'_>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::check;
-    use crate::checker::script::Script;
+    use crate::checker::script::{Script, record};
     use crate::history::DeliveryOptions;
 
     #[test]
@@ -26,7 +26,7 @@ mod tests {
             let terms = DeliveryOptions { region: region.map(ToOwned::to_owned), ..DeliveryOptions::default() };
             let script =
                 Script::new().filtered("s", false, "eu").subscription("all", false).published_on("m1", 0, terms);
-            script.deliver("c", subscription, (0, "m1", ""), 1).0.complaints(check)
+            script.deliver("c", subscription, record(0, "m1"), 1).0.complaints(check)
         };
         assert_eq!(taken("s", Some("eu")), 0);
         assert_eq!(taken("s", Some("us")), 1);

@@ -82,7 +82,7 @@ pub fn run(options: &Options, host: &Host) -> Result<Outcome, String> {
     let mut on_disks = Ok(Vec::new());
     let closing =
         closing::Plan { seed: options.schedule.seed, restores: options.variety.restores, awaits_leaders: true };
-    if play(&mut world, &recorder, (options.job, &options.load), &options.schedule, &REAL, closing) {
+    if play(&mut world, &recorder, options.job, &options.load, &options.schedule, &REAL, closing) {
         let incomplete = world.incomplete();
         if !incomplete.is_empty() {
             let what = format!("damaged replicas weren't rebuilt: {}", incomplete.join(", "));

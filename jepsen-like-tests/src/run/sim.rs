@@ -176,7 +176,7 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
     };
 
     let closing = closing::Plan { seed: options.seed, restores, awaits_leaders: false };
-    let at_end = play(&mut world, &recorder, (options.job, &load), &schedule, &SIMULATED, closing);
+    let at_end = play(&mut world, &recorder, options.job, &load, &schedule, &SIMULATED, closing);
     world.broken_invariants().into_iter().for_each(|broken| recorder.remark("world", Action::Invariant { broken }));
     let damage = world.damage_violations();
     // The logs can't be compared while an entry is unreadable.

@@ -103,7 +103,7 @@ pub fn start(world: &mut dyn World, course: &RunState, load: &Load, has_share_gr
     }
     for role in SUBSCRIPTIONS {
         for (process, behaviour) in role.subscribers.iter().copied() {
-            let subscribing = subscriber::subscribe(course.clone(), process, (role, behaviour), over.subscribe());
+            let subscribing = subscriber::subscribe(course.clone(), process, role, behaviour, over.subscribe());
             world.client(process, subscribing.boxed());
         }
     }

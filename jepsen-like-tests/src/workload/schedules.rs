@@ -55,7 +55,7 @@ pub fn start(world: &mut dyn World, course: &RunState, load: &Load) {
     world.client("worker", work(course.clone(), delivered).boxed());
 }
 
-fn spec((name, seconds, missed): (&str, u64, Missed)) -> ScheduleSpec {
+fn spec(name: &str, seconds: u64, missed: Missed) -> ScheduleSpec {
     let timing = if seconds == 60 {
         Timing::cron("* * * * *", "Europe/Berlin")
     } else {
@@ -77,8 +77,8 @@ async fn create(course: RunState) -> Result<(), ClientError> {
     let ack_deadline = Some(Duration::from_secs(2));
     let subscription = SubscriptionSpec { ack_deadline, ..SubscriptionSpec::named(REMINDERS, REMINDERS) };
     client.subscriptions().create_if_missing(subscription).await?;
-    for schedule in SCHEDULES {
-        client.schedules().put(&spec(schedule)).await?;
+    for (name, seconds, missed) in SCHEDULES {
+        client.schedules().put(&spec(name, seconds, missed)).await?;
     }
     Ok(())
 }
@@ -91,7 +91,10 @@ async fn toggle(course: RunState) {
     for count in (0_u64..).take_while(|_| course.stage() <= Stage::Calm) {
         let _ = match fastrand::u8(..4) {
             0 => schedules.pause(TOGGLED).await,
-            1 => schedules.put(&spec(SCHEDULES[fastrand::usize(..SCHEDULES.len())]).data(count.to_string())).await,
+            1 => {
+                let (name, seconds, missed) = SCHEDULES[fastrand::usize(..SCHEDULES.len())];
+                schedules.put(&spec(name, seconds, missed).data(count.to_string())).await
+            }
             _ => schedules.resume(TOGGLED).await,
         };
         sleep(Duration::from_millis(fastrand::u64(100..2_000))).await;

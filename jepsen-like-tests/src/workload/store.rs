@@ -125,7 +125,8 @@ async fn compact(course: RunState) {
 
 async fn record_table(
     course: &RunState,
-    (process, source): (&str, &str),
+    process: &str,
+    source: &str,
     build: impl Future<Output = Result<Table, ClientError>>,
 ) -> Result<(), ClientError> {
     let is_final = course.stage() == Stage::Final;
@@ -178,8 +179,8 @@ async fn read_tables(course: RunState) {
     let Ok(client) = course.client() else { return };
     while course.stage() <= Stage::Calm {
         // A plain reader isn't told of tombstones that it has missed, so the log is read only at the end.
-        let _ = record_table(&course, ("r1", "a listing"), list(&client)).await;
-        let _ = record_table(&course, ("r1", "a new watch"), watch_once(&client)).await;
+        let _ = record_table(&course, "r1", "a listing", list(&client)).await;
+        let _ = record_table(&course, "r1", "a new watch", watch_once(&client)).await;
         sleep(Duration::from_millis(fastrand::u64(200..2_000))).await;
     }
 }
@@ -203,7 +204,7 @@ async fn watch(course: RunState, process: &'static str, is_slow: bool) {
         }
     };
     let table = until_ok(follow).await;
-    let _ = record_table(&course, (process, process), async { Ok(table) }).await;
+    let _ = record_table(&course, process, process, async { Ok(table) }).await;
 }
 
 async fn read_finally(course: RunState) {
@@ -213,8 +214,8 @@ async fn read_finally(course: RunState) {
     for key in (0..KEYS).map(|key| format!("k{key}")) {
         until_ok(|| get(&course, "f1", &store, &key)).await;
     }
-    until_ok(|| record_table(&course, ("f1", "the last listing"), list(&client))).await;
-    until_ok(|| record_table(&course, ("f1", "the log"), read_log(&client))).await;
+    until_ok(|| record_table(&course, "f1", "the last listing", list(&client))).await;
+    until_ok(|| record_table(&course, "f1", "the log", read_log(&client))).await;
     let topics = client.topics();
     let rewrites = until_ok(|| topics.describe(STORE)).await.cleanup.values().map(|it| it.rewrites).sum();
     course.recorder().remark("f1", Action::Store { store: StoreAction::Rewrites(rewrites) });

@@ -20,10 +20,15 @@ const PARTITIONS: u32 = 3;
 /// The job that fails on every worker.
 const POISON: &str = "77";
 
-/// A worker's name, and the milliseconds that a job takes; `None`: every job fails at once.
-type Worker = (&'static str, Option<u64>);
+#[derive(Clone, Copy)]
+struct Worker {
+    name: &'static str,
+    /// The milliseconds that a job takes. With `None`, every job fails at once.
+    job_ms: Option<u64>,
+}
 
-const HEALTHY: [Worker; 2] = [("first", Some(100)), ("second", Some(100))];
+const HEALTHY: [Worker; 2] =
+    [Worker { name: "first", job_ms: Some(100) }, Worker { name: "second", job_ms: Some(100) }];
 
 struct Drained {
     time: Duration,
@@ -32,12 +37,12 @@ struct Drained {
     unhealthy: BTreeMap<String, ConsumerState>,
 }
 
-async fn work(client: Client, queue: String, (name, job_ms): Worker, done: Arc<Mutex<BTreeSet<String>>>) {
-    let mut jobs = client.subscriber(queue).consumer_name(name).build().await.unwrap();
+async fn work(client: Client, queue: String, worker: Worker, done: Arc<Mutex<BTreeSet<String>>>) {
+    let mut jobs = client.subscriber(queue).consumer_name(worker.name).build().await.unwrap();
     while let Some(job) = jobs.next().await {
         let job = job.unwrap();
         let data = String::from_utf8(job.message.data.to_vec()).unwrap();
-        match job_ms.filter(|_| data != POISON) {
+        match worker.job_ms.filter(|_| data != POISON) {
             Some(ms) => {
                 sleep(Duration::from_millis(ms)).await;
                 done.lock().insert(data);
@@ -98,7 +103,12 @@ fn a_broken_and_a_slow_worker_make_no_dead_letter_and_hardly_delay_the_queue() {
     simulate(5, |Scenario { client, .. }| async move {
         let alone = drain(&client, client.subscriptions(), "alone", PARTITIONS, &HEALTHY).await;
         assert_eq!(alone.unhealthy, BTreeMap::new());
-        let workers = [("broken", None), ("slow", Some(2_000)), HEALTHY[0], HEALTHY[1]];
+        let workers = [
+            Worker { name: "broken", job_ms: None },
+            Worker { name: "slow", job_ms: Some(2_000) },
+            HEALTHY[0],
+            HEALTHY[1],
+        ];
         for (queue, breaker) in [("plain", None), ("guarded", Some(CircuitBreaker::default()))] {
             let subscriptions = client.subscriptions().with_circuit_breaker(breaker);
             let mixed = drain(&client, subscriptions, queue, PARTITIONS, &workers).await;
@@ -116,7 +126,7 @@ fn the_partitions_that_have_messages_share_the_rate_limit() {
     simulate(5, |Scenario { client, .. }| async move {
         for (queue, used) in [("spread", PARTITIONS), ("skewed", 1)] {
             let limited = client.subscriptions().with_max_deliveries_per_second(Some(60));
-            let time = drain(&client, limited, queue, used, &[("fast", Some(0))]).await.time;
+            let time = drain(&client, limited, queue, used, &[Worker { name: "fast", job_ms: Some(0) }]).await.time;
             assert!((9.7..11.0).contains(&time.as_secs_f64()), "{JOBS} jobs of {queue} took {time:?}");
         }
     });

@@ -85,7 +85,7 @@ impl Arguments {
         let sum = Mutex::new(Totals::default());
         thread::scope(|scope| {
             let workers: Vec<_> =
-                (0..jobs.get()).map(|_| scope.spawn(|| self.work(&next, (began, until), &sum))).collect();
+                (0..jobs.get()).map(|_| scope.spawn(|| self.work(&next, began, until, &sum))).collect();
             workers.into_iter().try_for_each(|worker| match worker.join() {
                 Ok(outcome) => outcome,
                 Err(_) => Err(io::Error::other("a worker of the sweep panicked")),
@@ -96,12 +96,7 @@ impl Arguments {
         Ok(sum.failed.is_empty() && sum.unknown.is_empty() && sum.passed > 0)
     }
 
-    fn work(
-        &self,
-        next: &AtomicU64,
-        (began, until): (Instant, Option<Instant>),
-        sum: &Mutex<Totals>,
-    ) -> io::Result<()> {
+    fn work(&self, next: &AtomicU64, began: Instant, until: Option<Instant>, sum: &Mutex<Totals>) -> io::Result<()> {
         loop {
             let position = next.fetch_add(1, Ordering::Relaxed);
             if position >= self.seeds || until.is_some_and(|until| Instant::now() >= until) {

@@ -37,7 +37,8 @@ pub(super) async fn run(course: RunState, process: &'static str, load: Load, pro
 
 /// A request with one batch. The batch is transactional if it has a `transactional_id`.
 pub(super) fn request(
-    (topic, partition): (&str, u32),
+    topic: &str,
+    partition: u32,
     transactional_id: Option<&str>,
     producer: KafkaProducer,
     values: &[String],
@@ -122,7 +123,7 @@ impl Producer<'_> {
         let process = self.link.process;
         let values =
             Vec::from_iter((0..count).map(|it| format!("{process}-{}-{}", self.partition, self.sent + u64::from(it))));
-        let request = request((PLAIN, self.partition), None, *next, &values);
+        let request = request(PLAIN, self.partition, None, *next, &values);
         let sequence = next.sequence;
         next.sequence += i32::from(count);
         self.sent += u64::from(count);

@@ -192,7 +192,7 @@ impl Instance {
             Vec::from_iter((records.len()..).take(count.into()).map(|it| format!("{}/{number}/{it}", self.id)));
         let stamp =
             KafkaProducer { id: self.producer_id, epoch: self.epoch, sequence: self.sequences[partition as usize] };
-        let request = producer::request((ORDERS, partition), Some(&self.id), stamp, &values);
+        let request = producer::request(ORDERS, partition, Some(&self.id), stamp, &values);
         let response = link.retry(&Target::Leader(ORDERS, partition), self.version(11, 12), &request).await?;
         self.sequences[partition as usize] += i32::from(count);
         let numbered = (producer::base_offset(&response)..).zip(values);

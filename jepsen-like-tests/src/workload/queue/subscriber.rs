@@ -96,7 +96,8 @@ impl Behaviour {
 pub(super) async fn subscribe(
     course: RunState,
     process: &'static str,
-    (role, behaviour): (Role, Behaviour),
+    role: Role,
+    behaviour: Behaviour,
     mut over: watch::Receiver<bool>,
 ) {
     course.reached(Stage::Faults).await;

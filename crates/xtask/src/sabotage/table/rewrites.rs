@@ -1,19 +1,19 @@
 //! The rows for the planted bugs of rewrites, queues, the tier and idle subscriptions.
 
-use super::{Row, reference, saved, test};
+use super::{Detector, Row, reference, row, saved, test};
 
 /// A test with three simulated nodes.
 const fn scenario(bug: &'static str, name: &'static str, caught_by: &'static str) -> Row {
-    test(bug, (4, "simulation", name), caught_by, 120)
+    row(bug, test(4, "simulation", name), caught_by, 120)
 }
 
-const ERASURE: (u8, &str, &str) =
-    (2, "storage", "disk::sweep::an_erasure_leaves_no_file_with_a_purged_entry_or_a_deleted_row");
+const ERASURE: Detector =
+    test(2, "storage", "disk::sweep::an_erasure_leaves_no_file_with_a_purged_entry_or_a_deleted_row");
 
 pub(super) const ROWS: &[Row] = &[
-    test(
+    row(
         "rewrite-cursor-unchecked",
-        (1, "model", "rewrites::copies_are_accepted_only_at_the_cursor_of_their_generation"),
+        test(1, "model", "rewrites::copies_are_accepted_only_at_the_cursor_of_their_generation"),
         "a wrong step is accepted",
         20,
     ),
@@ -45,9 +45,9 @@ pub(super) const ROWS: &[Row] = &[
         "queues::a_queue_frees_only_what_precedes_the_oldest_needed_message",
         "was freed",
     ),
-    test(
+    row(
         "aborted-record-replaces",
-        (
+        test(
             5,
             "server",
             "kafka::transactions::compaction::an_aborted_record_replaces_nothing_and_old_exporters_get_placeholders",
@@ -60,15 +60,15 @@ pub(super) const ROWS: &[Row] = &[
         "compaction::compaction_keeps_the_last_value_of_each_key_at_its_offset",
         "the copies were wrong",
     ),
-    test(
+    row(
         "plain-copy-counts-as-compacted",
-        (1, "model", "rewrites::a_rewrite_that_does_not_compact_leaves_the_compacted_offset"),
+        test(1, "model", "rewrites::a_rewrite_that_does_not_compact_leaves_the_compacted_offset"),
         "counts as compacted",
         20,
     ),
-    test(
+    row(
         "trim-ignores-seek",
-        (1, "model", "rewrites::a_trim_is_accepted_only_with_the_present_number_of_seeks"),
+        test(1, "model", "rewrites::a_trim_is_accepted_only_with_the_present_number_of_seeks"),
         "ignores a seek",
         20,
     ),
@@ -102,53 +102,61 @@ pub(super) const ROWS: &[Row] = &[
         "unhandled::acknowledged_jobs_behind_a_scheduled_one_neither_count_nor_stay",
         "acknowledged jobs fill the queue",
     ),
-    test(
+    row(
         "rewrite-ignores-seek",
-        (1, "model", "rewrites::jobs::freeing_jobs_is_refused_after_a_seek_or_with_an_unknown_subscription"),
+        test(1, "model", "rewrites::jobs::freeing_jobs_is_refused_after_a_seek_or_with_an_unknown_subscription"),
         "ignores a seek",
         20,
     ),
-    test(
+    row(
         "outrun-cut-accepted",
-        (6, "cli", "queue_copies::a_backup_takes_a_new_cut_if_a_queue_has_freed_jobs_that_it_lacks"),
+        test(6, "cli", "queue_copies::a_backup_takes_a_new_cut_if_a_queue_has_freed_jobs_that_it_lacks"),
         "neither handled nor waiting",
         120,
     ),
-    test(
+    row(
         "mirror-drops-copy",
-        (6, "cli", "queue_copies::a_standby_keeps_its_synced_jobs_and_which_are_handled_until_a_newer_sync"),
+        test(6, "cli", "queue_copies::a_standby_keeps_its_synced_jobs_and_which_are_handled_until_a_newer_sync"),
         "synced jobs are dropped",
         120,
     ),
-    test(
+    row(
         "mirror-keeps-own-log",
-        (6, "cli", "replaced_copies::a_mirror_has_the_keys_of_its_source_whichever_has_compacted_before_a_deletion"),
+        test(
+            6,
+            "cli",
+            "replaced_copies::a_mirror_has_the_keys_of_its_source_whichever_has_compacted_before_a_deletion",
+        ),
         "the mirror has other values",
         120,
     ),
-    test(
+    row(
         "trim-forgets-deletions",
-        (6, "cli", "replaced_copies::a_mirror_drops_only_the_deleted_message_among_those_that_its_source_has_trimmed"),
+        test(
+            6,
+            "cli",
+            "replaced_copies::a_mirror_drops_only_the_deleted_message_among_those_that_its_source_has_trimmed",
+        ),
         "the copy has other messages",
         120,
     ),
-    test(
+    row(
         "erasure-keeps-generation",
-        (6, "cli", "erased_copies::after_a_new_run_and_a_prune_no_file_of_a_backup_has_an_erased_message"),
+        test(6, "cli", "erased_copies::after_a_new_run_and_a_prune_no_file_of_a_backup_has_an_erased_message"),
         "the backup has an erased message",
         120,
     ),
-    test(
+    row(
         "erasure-skips-staged",
-        (6, "cli", "erased_copies::no_file_holds_a_deleted_message_of_a_transaction_or_a_discarded_half_message"),
+        test(6, "cli", "erased_copies::no_file_holds_a_deleted_message_of_a_transaction_or_a_discarded_half_message"),
         "a staged message stays",
         120,
     ),
-    test("erasure-skips-journal", ERASURE, "still has the purged-entry", 60),
-    test("erasure-skips-state", ERASURE, "still has the deleted-row", 60),
-    test(
+    row("erasure-skips-journal", ERASURE, "still has the purged-entry", 60),
+    row("erasure-skips-state", ERASURE, "still has the deleted-row", 60),
+    row(
         "rewrite-ignores-open-transaction",
-        (5, "server", "kafka::transactions::compaction::a_compaction_waits_for_an_open_transaction"),
+        test(5, "server", "kafka::transactions::compaction::a_compaction_waits_for_an_open_transaction"),
         "has replaced a value",
         60,
     ),
