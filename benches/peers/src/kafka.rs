@@ -53,17 +53,10 @@ impl Kafka {
 
     pub(crate) async fn lanes(&self, name: &str, workload: &Workload, fsync: bool) -> Result<Vec<Publish>, Failure> {
         let failed = |error: KafkaError| Failure::new(format!("Kafka: {error}"));
-        let linger_ms = match workload.in_flight {
-            // With one message in flight, lingering only adds latency.
-            1 => "0",
-            LARGE_WINDOW.. => "5",
-            _ => LINGER_MS,
-        };
-        let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", self.bootstrap.join(",")).set("acks", "all").set("linger.ms", linger_ms);
-        config.set("enable.idempotence", "true");
+        let config = self.client_config(workload);
         let admin: AdminClient<DefaultClientContext> = config.create().map_err(failed)?;
         let admin = knows_all_brokers(admin).await?;
+
         let partitions = i32::try_from(workload.logs).unwrap_or(i32::MAX);
         let names = [name.to_owned(), format!("{name}-second")];
         // Kafka removes only whole segments, of at least 1 MiB.
@@ -79,10 +72,12 @@ impl Kafka {
         for created in admin.create_topics(&topics[..needed], &AdminOptions::new()).await.map_err(failed)? {
             created.map_err(|(topic, error)| Failure::new(format!("Kafka: topic {topic}: {error}")))?;
         }
+
         if let Kind::Transaction(messages) = workload.kind {
             let lane = || transactions(config, names.clone(), workload.in_flight, messages);
             return Ok(vec![tokio::task::block_in_place(lane).map_err(failed)?]);
         }
+
         let mut producers: Vec<FutureProducer> = Vec::new();
         for _ in 0..workload.connections {
             producers.push(config.create().map_err(failed)?);
@@ -91,24 +86,40 @@ impl Kafka {
         if workload.kind == Kind::Keyed {
             return Ok(producers.into_iter().map(|producer| keyed(producer, Arc::clone(&topic))).collect());
         }
-        let lane = |partition: i32| -> Publish {
+        let lane = |partition: i32| {
             let log = usize::try_from(partition).unwrap_or(0);
-            let producer = producers[log % producers.len()].clone();
-            let topic = Arc::clone(&topic);
-            Arc::new(move |payload| {
-                let producer = producer.clone();
-                let topic = Arc::clone(&topic);
-                let publish = async move {
-                    let record: FutureRecord<'_, (), [u8]> =
-                        FutureRecord::to(&topic).partition(partition).payload(&payload[..]);
-                    let delivered = producer.send(record, QUEUE_TIMEOUT).await;
-                    delivered.map(|_| ()).map_err(|(error, _)| error.to_string())
-                };
-                publish.boxed()
-            })
+            to_partition(producers[log % producers.len()].clone(), Arc::clone(&topic), partition)
         };
         Ok((0..partitions).map(lane).collect())
     }
+
+    fn client_config(&self, workload: &Workload) -> ClientConfig {
+        let linger_ms = match workload.in_flight {
+            // With one message in flight, lingering only adds latency.
+            1 => "0",
+            LARGE_WINDOW.. => "5",
+            _ => LINGER_MS,
+        };
+        let mut config = ClientConfig::new();
+        config.set("bootstrap.servers", self.bootstrap.join(",")).set("acks", "all").set("linger.ms", linger_ms);
+        config.set("enable.idempotence", "true");
+        config
+    }
+}
+
+/// A lane of messages without keys, all for one partition.
+fn to_partition(producer: FutureProducer, topic: Arc<str>, partition: i32) -> Publish {
+    Arc::new(move |payload| {
+        let producer = producer.clone();
+        let topic = Arc::clone(&topic);
+        let publish = async move {
+            let record: FutureRecord<'_, (), [u8]> =
+                FutureRecord::to(&topic).partition(partition).payload(&payload[..]);
+            let delivered = producer.send(record, QUEUE_TIMEOUT).await;
+            delivered.map(|_| ()).map_err(|(error, _)| error.to_string())
+        };
+        publish.boxed()
+    })
 }
 
 /// A lane of messages with random keys.

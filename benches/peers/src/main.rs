@@ -239,31 +239,43 @@ impl Arguments {
             duration: Duration::from_secs(self.duration),
         };
         let one = Workload { title: "one publish in flight", logs: 1, connections: 1, in_flight: 1, ..full };
+
         if self.requests {
             let request = Workload { title: "one request in flight", kind: Kind::Request, ..one };
             return vec![one, request, Workload { title: "64 requests in flight", in_flight: 64, ..request }];
         }
         if self.transactions {
-            let many = Workload {
-                title: "64 transactions over two topics in flight",
-                in_flight: 64,
-                kind: Kind::Transaction(1),
-                ..one
-            };
-            return vec![
-                one,
-                Workload { title: "one transaction over two topics in flight", in_flight: 1, ..many },
-                many,
-                Workload {
-                    title: "4 transactions of 100 messages in flight",
-                    in_flight: 4,
-                    kind: Kind::Transaction(50),
-                    ..many
-                },
-                full,
-                Workload { title: "a route carries a backlog", kind: Kind::Routed, retention_bytes: None, ..full },
-            ];
+            return Self::transaction_workloads(one, full);
         }
+        self.publishing_workloads(full)
+    }
+
+    /// The loads of `--transactions`. They vary `one` and `full`, the plain loads with one and with many messages in
+    /// flight.
+    fn transaction_workloads(one: Workload, full: Workload) -> Vec<Workload> {
+        let many = Workload {
+            title: "64 transactions over two topics in flight",
+            in_flight: 64,
+            kind: Kind::Transaction(1),
+            ..one
+        };
+        vec![
+            one,
+            Workload { title: "one transaction over two topics in flight", in_flight: 1, ..many },
+            many,
+            Workload {
+                title: "4 transactions of 100 messages in flight",
+                in_flight: 4,
+                kind: Kind::Transaction(50),
+                ..many
+            },
+            full,
+            Workload { title: "a route carries a backlog", kind: Kind::Routed, retention_bytes: None, ..full },
+        ]
+    }
+
+    /// The default loads, which all vary the load `full`.
+    fn publishing_workloads(&self, full: Workload) -> Vec<Workload> {
         let single = Workload { title: "4 publishers × 1 in flight", in_flight: 1, ..full };
         let title = "one in flight on each of many logs";
         let sparse = Workload { title, logs: self.sparse as usize, retention_bytes: None, ..single };
@@ -277,6 +289,7 @@ impl Arguments {
         let http = Workload { title: "256 single calls in flight, HTTP", kind: Kind::HttpCall, ..grpc };
         let title = "100,000 keys over 1,000 partitions, 4 publishers × 4,096 in flight";
         let keyed = Workload { title, logs: 1000, kind: Kind::Keyed, retention_bytes: None, ..large };
+
         // The loads with many logs come last, because their heartbeats would slow later loads.
         [full, large, json, grpc, http, single, consumed, consumed_single, sparse, keyed]
             .into_iter()

@@ -105,21 +105,81 @@ async fn publish_one(address: &str, message: v1::Message) -> String {
     nodes::published(result).unwrap().message_id
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn each_format_is_posted_and_signed_and_attributes_cannot_set_reserved_headers() {
+/// Creates one push subscription for each format, whose requests are signed with `key`.
+async fn subscribe_in_each_format(address: &str, endpoint: &Endpoint, key: &[u8]) {
     use v1::PushFormat::{CloudEvent, Raw, RawWithHeaders, Wrapped};
-    let mut endpoint = Endpoint::start().await;
-    let cluster = Cluster::start_one_with(&[&endpoint.setting()]).await;
-    let address = with_topics(&cluster, 1).await;
-    let key = b"0123456789abcdef";
     for (name, format) in [("event", CloudEvent), ("headers", RawWithHeaders), ("raw", Raw), ("shop.wrapped", Wrapped)]
     {
         let mut push = endpoint.push(&format!("/hooks/{name}?token=t"), format);
         push.url = push.url.replace("127.0.0.1", "localhost");
         push.secret = Some(format!("whsec_{}", STANDARD.encode(key)));
-        let shown = subscribe(&address, name, pushing(push)).await.unwrap().push.unwrap();
+        let shown = subscribe(address, name, pushing(push)).await.unwrap().push.unwrap();
         assert!(shown.secret.is_none() && !shown.secret_fingerprint.is_empty());
     }
+}
+
+/// Checks the signature of each request, and that no attribute has replaced a reserved header.
+fn assert_signed(posts: &[Post], id: &str, port: u16, key: &[u8]) {
+    for Post { path, headers, body, .. } in posts {
+        assert!(path.ends_with("?token=t") && headers["webhook-id"] == id, "{path}: {headers:?}");
+        assert_eq!(headers["host"], format!("localhost:{port}"));
+        let signed = [format!("{id}.{}.", headers["webhook-timestamp"].to_str().unwrap()).as_bytes(), body].concat();
+        let signature = STANDARD.encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &signed));
+        assert_eq!(headers["webhook-signature"], format!("v1,{signature}"));
+    }
+}
+
+/// Checks how each format carries the message `id`. `posts` are sorted by the names of their subscriptions.
+fn assert_formats(posts: &[Post; 4], id: &str, data: &str) {
+    let [event, headers, raw, wrapped] = posts;
+    let fields = ["specversion", "id", "source", "region", "partitionkey"].map(|field| event.json()[field].clone());
+    assert_eq!(json!(fields), json!(["1.0", id, "/topics/orders", "eu", "k"]));
+    assert!(event.body.ends_with(format!(r#""data":{data}}}"#).as_bytes()), "{:?}", event.body);
+
+    assert!(headers.body == data && raw.body == data && !raw.headers.contains_key("region"));
+    assert!(headers.headers["region"] == "eu" && headers.headers["x-goog-pubsub-ordering-key"] == "k");
+    assert!(!headers.headers.contains_key("line") && !headers.headers.contains_key("b"));
+
+    let body = wrapped.json();
+    assert_eq!(
+        json!([body["subscription"], body["deliveryAttempt"]]),
+        json!(["projects/shop/subscriptions/wrapped", 1])
+    );
+    let fields = ["data", "messageId", "message_id", "orderingKey"].map(|field| body["message"][field].clone());
+    assert_eq!(json!(fields), json!([STANDARD.encode(data), id, id, "k"]));
+}
+
+/// Checks that the push subscription `raw` can't be pulled, and that a wrong URL, a wrong secret and a route with push
+/// settings are refused.
+async fn assert_refusals(address: &str, endpoint: &Endpoint) {
+    use v1::PushFormat::Raw;
+    let pull = v1::PullRequest { subscription: "raw".to_owned(), max_messages: 1, ..Default::default() };
+    assert!(subscribers(address).await.pull(pull).await.unwrap_err().message().contains("is a push subscription"));
+
+    let refused = subscribe(address, "x", pushing(endpoint.push("/hooks/../admin", Raw))).await.unwrap_err();
+    assert!(refused.message().contains("push.allowed_urls") && refusal(&refused).2["field"] == "push.url");
+    for secret in ["whsec_c2hvcnQga2V5", "whsec_============", "whsec_this is not base64"] {
+        let push = v1::PushConfig { secret: Some(secret.to_owned()), ..endpoint.push("/hooks/", Raw) };
+        let refused = subscribe(address, "x", pushing(push)).await.unwrap_err();
+        assert!(refused.message().contains("at least 16 bytes") && !refused.message().contains(secret), "{refused}");
+    }
+
+    let to = vec![v1::RouteDestination { topic: "dead".to_owned(), weight: 1 }];
+    let route = v1::Subscription {
+        route: Some(v1::Route { to, ..Default::default() }),
+        ..pushing(endpoint.push("/hooks/", Raw))
+    };
+    assert!(subscribe(address, "x", route).await.unwrap_err().message().contains("can't be set for a route"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_format_is_posted_and_signed_and_attributes_cannot_set_reserved_headers() {
+    let mut endpoint = Endpoint::start().await;
+    let cluster = Cluster::start_one_with(&[&endpoint.setting()]).await;
+    let address = with_topics(&cluster, 1).await;
+    let key = b"0123456789abcdef";
+    subscribe_in_each_format(&address, &endpoint, key).await;
+
     let attributes =
         [("Host", "other"), ("webhook-id", "forged"), ("line", "a\r\nb: c"), ("id", "own"), ("region", "eu")];
     let attributes = attributes.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
@@ -128,27 +188,8 @@ async fn each_format_is_posted_and_signed_and_attributes_cannot_set_reserved_hea
 
     let mut posts = [endpoint.next().await, endpoint.next().await, endpoint.next().await, endpoint.next().await];
     posts.sort_by_key(|post| post.path.clone());
-    for Post { path, headers, body, .. } in &posts {
-        assert!(path.ends_with("?token=t") && headers["webhook-id"] == id, "{path}: {headers:?}");
-        assert_eq!(headers["host"], format!("localhost:{}", endpoint.port));
-        let signed = [format!("{id}.{}.", headers["webhook-timestamp"].to_str().unwrap()).as_bytes(), body].concat();
-        let signature = STANDARD.encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &signed));
-        assert_eq!(headers["webhook-signature"], format!("v1,{signature}"));
-    }
-    let [event, headers, raw, wrapped] = &posts;
-    let fields = ["specversion", "id", "source", "region", "partitionkey"].map(|field| event.json()[field].clone());
-    assert_eq!(json!(fields), json!(["1.0", id, "/topics/orders", "eu", "k"]));
-    assert!(event.body.ends_with(format!(r#""data":{data}}}"#).as_bytes()), "{:?}", event.body);
-    assert!(headers.body == data && raw.body == data && !raw.headers.contains_key("region"));
-    assert!(headers.headers["region"] == "eu" && headers.headers["x-goog-pubsub-ordering-key"] == "k");
-    assert!(!headers.headers.contains_key("line") && !headers.headers.contains_key("b"));
-    let body = wrapped.json();
-    assert_eq!(
-        json!([body["subscription"], body["deliveryAttempt"]]),
-        json!(["projects/shop/subscriptions/wrapped", 1])
-    );
-    let fields = ["data", "messageId", "message_id", "orderingKey"].map(|field| body["message"][field].clone());
-    assert_eq!(json!(fields), json!([STANDARD.encode(data), id, id, "k"]));
+    assert_signed(&posts, &id, endpoint.port, key);
+    assert_formats(&posts, &id, data);
 
     // A 2xx acknowledges. A redirect isn't followed, and fails like an error.
     let [event, headers, raw, wrapped] = posts;
@@ -161,22 +202,7 @@ async fn each_format_is_posted_and_signed_and_attributes_cannot_set_reserved_hea
     assert_eq!(letter.attributes["quorate.last_error"], "push: HTTP 503 Service Unavailable");
     assert_eq!(get(&address, "raw").await.partition_status[0].acknowledged_total, 1);
 
-    // Refusals.
-    let pull = v1::PullRequest { subscription: "raw".to_owned(), max_messages: 1, ..Default::default() };
-    assert!(subscribers(&address).await.pull(pull).await.unwrap_err().message().contains("is a push subscription"));
-    let refused = subscribe(&address, "x", pushing(endpoint.push("/hooks/../admin", Raw))).await.unwrap_err();
-    assert!(refused.message().contains("push.allowed_urls") && refusal(&refused).2["field"] == "push.url");
-    for secret in ["whsec_c2hvcnQga2V5", "whsec_============", "whsec_this is not base64"] {
-        let push = v1::PushConfig { secret: Some(secret.to_owned()), ..endpoint.push("/hooks/", Raw) };
-        let refused = subscribe(&address, "x", pushing(push)).await.unwrap_err();
-        assert!(refused.message().contains("at least 16 bytes") && !refused.message().contains(secret), "{refused}");
-    }
-    let to = vec![v1::RouteDestination { topic: "dead".to_owned(), weight: 1 }];
-    let route = v1::Subscription {
-        route: Some(v1::Route { to, ..Default::default() }),
-        ..pushing(endpoint.push("/hooks/", Raw))
-    };
-    assert!(subscribe(&address, "x", route).await.unwrap_err().message().contains("can't be set for a route"));
+    assert_refusals(&address, &endpoint).await;
     cluster.stop().await;
 }
 

@@ -98,14 +98,42 @@ struct Compare {
     arguments: Vec<String>,
 }
 
+impl Measurement {
+    /// The program that measures, its subcommand if it has any, and the user's arguments for it.
+    fn invocation(&self) -> (&'static str, Option<&'static str>, &Vec<String>) {
+        match self {
+            Self::Peers(rest) => ("quorate-peers", None, &rest.arguments),
+            Self::Pubsub(rest) => ("measure-pubsub", None, &rest.arguments),
+            Self::Compare(compare) => ("measure", Some("compare"), &compare.arguments),
+            Self::Kafka(tools) => ("measure", Some("kafka"), &tools.arguments),
+            Self::Sweep(rest) => ("measure", Some("sweep"), &rest.arguments),
+            Self::Failover(rest) => ("measure", Some("failover"), &rest.arguments),
+            Self::Availability(rest) => ("measure", Some("availability"), &rest.arguments),
+            Self::Neighbours(rest) => ("measure", Some("neighbours"), &rest.arguments),
+            Self::Steady(rest) => ("measure", Some("steady"), &rest.arguments),
+            Self::Removal(rest) => ("measure", Some("removal"), &rest.arguments),
+            Self::Stalls(rest) => ("measure", Some("stalls"), &rest.arguments),
+            Self::Instructions(rest) => ("measure", Some("instructions"), &rest.arguments),
+            Self::Compaction(rest) => ("measure", Some("compaction"), &rest.arguments),
+            Self::Subscriptions(rest) => ("measure", Some("subscriptions"), &rest.arguments),
+            Self::Tier(rest) => ("measure", Some("tier"), &rest.arguments),
+            Self::Scale(rest) => ("measure", Some("scale"), &rest.arguments),
+            Self::Streams(rest) => ("measure", Some("streams"), &rest.arguments),
+            Self::Idle(rest) => ("measure", Some("idle"), &rest.arguments),
+            Self::Memory(rest) => ("measure", Some("memory"), &rest.arguments),
+        }
+    }
+}
+
 impl Bench {
     pub(crate) fn run(&self) -> Result<(), Failure> {
         let mut workspace = Workspace::find()?;
-        let (profile, flags) = self.profile();
+        let (profile, _) = self.profile();
         let (older, secure) = match &self.measurement {
             Measurement::Compare(compare) => (Some(&compare.from).filter(|_| !compare.secure), compare.secure),
             _ => (None, false),
         };
+
         let mut steps = Steps::new(if older.is_some() { 4 } else { 3 });
         steps.run("RocksDB", || rocksdb::provide_compiled(&mut workspace))?;
         let mut sides: Vec<String> = secure.then(|| "--secure".to_owned()).into_iter().collect();
@@ -116,50 +144,9 @@ impl Bench {
                 Ok(Done::Passed)
             })?;
         }
-        let build = |arguments: &[&str]| {
-            let arguments: Vec<&str> = ["build", "--locked"].into_iter().chain(arguments.iter().copied()).collect();
-            run(workspace.cargo(&arguments).args(flags), BUILD_ADVICE)
-        };
-        steps.run(&format!("build, {profile} profile"), || {
-            // Without `--workspace`, cargo would select other features and compile half of the crates again.
-            if !self.names_binary() {
-                build(&["--workspace", "--bin", "quorate", "--bin", "measure"])?;
-            }
-            match self.measurement {
-                Measurement::Peers(_) => build(&["--manifest-path", PEERS, "--bins"]),
-                Measurement::Kafka(_) => {
-                    build(&["--workspace", "--bin", "measure"])?;
-                    kafka::download(&workspace)
-                }
-                Measurement::Pubsub(_) => {
-                    let mut go = workspace.command("go");
-                    go.args(["build", "-o"]).arg(workspace.built(profile, "measure-pubsub")).arg("./bench");
-                    run(go.current_dir(workspace.root.join(crate::clients::DIRECTORY).join("go")), "Install Go.")
-                }
-                _ => Ok(Done::Passed),
-            }
-        })?;
-        let (program, name, rest) = match &self.measurement {
-            Measurement::Peers(rest) => ("quorate-peers", None, &rest.arguments),
-            Measurement::Pubsub(rest) => ("measure-pubsub", None, &rest.arguments),
-            Measurement::Compare(compare) => ("measure", Some("compare"), &compare.arguments),
-            Measurement::Kafka(tools) => ("measure", Some("kafka"), &tools.arguments),
-            Measurement::Sweep(rest) => ("measure", Some("sweep"), &rest.arguments),
-            Measurement::Failover(rest) => ("measure", Some("failover"), &rest.arguments),
-            Measurement::Availability(rest) => ("measure", Some("availability"), &rest.arguments),
-            Measurement::Neighbours(rest) => ("measure", Some("neighbours"), &rest.arguments),
-            Measurement::Steady(rest) => ("measure", Some("steady"), &rest.arguments),
-            Measurement::Removal(rest) => ("measure", Some("removal"), &rest.arguments),
-            Measurement::Stalls(rest) => ("measure", Some("stalls"), &rest.arguments),
-            Measurement::Instructions(rest) => ("measure", Some("instructions"), &rest.arguments),
-            Measurement::Compaction(rest) => ("measure", Some("compaction"), &rest.arguments),
-            Measurement::Subscriptions(rest) => ("measure", Some("subscriptions"), &rest.arguments),
-            Measurement::Tier(rest) => ("measure", Some("tier"), &rest.arguments),
-            Measurement::Scale(rest) => ("measure", Some("scale"), &rest.arguments),
-            Measurement::Streams(rest) => ("measure", Some("streams"), &rest.arguments),
-            Measurement::Idle(rest) => ("measure", Some("idle"), &rest.arguments),
-            Measurement::Memory(rest) => ("measure", Some("memory"), &rest.arguments),
-        };
+        steps.run(&format!("build, {profile} profile"), || self.build(&workspace))?;
+
+        let (program, name, rest) = self.measurement.invocation();
         let mut command = workspace.command(workspace.built(profile, program));
         let mut quorate = workspace.built(profile, "quorate");
         if let Measurement::Kafka(tools) = &self.measurement {
@@ -173,6 +160,33 @@ impl Bench {
             let error = command.exec();
             Err(Failure::new(format!("`{program}` could not be started: {error}."), BUILD_ADVICE))
         })
+    }
+
+    /// Builds this version's `quorate`, unless the user has named a binary, and the programs that measure it.
+    fn build(&self, workspace: &Workspace) -> Result<Done, Failure> {
+        let (profile, flags) = self.profile();
+        let build = |arguments: &[&str]| {
+            let arguments: Vec<&str> = ["build", "--locked"].into_iter().chain(arguments.iter().copied()).collect();
+            run(workspace.cargo(&arguments).args(flags), BUILD_ADVICE)
+        };
+
+        // Without `--workspace`, cargo would select other features and compile half of the crates again.
+        if !self.names_binary() {
+            build(&["--workspace", "--bin", "quorate", "--bin", "measure"])?;
+        }
+        match self.measurement {
+            Measurement::Peers(_) => build(&["--manifest-path", PEERS, "--bins"]),
+            Measurement::Kafka(_) => {
+                build(&["--workspace", "--bin", "measure"])?;
+                kafka::download(workspace)
+            }
+            Measurement::Pubsub(_) => {
+                let mut go = workspace.command("go");
+                go.args(["build", "-o"]).arg(workspace.built(profile, "measure-pubsub")).arg("./bench");
+                run(go.current_dir(workspace.root.join(crate::clients::DIRECTORY).join("go")), "Install Go.")
+            }
+            _ => Ok(Done::Passed),
+        }
     }
 
     /// Whether the measurement is given a `quorate` binary, so that none has to be built.

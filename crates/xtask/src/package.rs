@@ -35,17 +35,8 @@ impl Package {
             None => optimise::STEPS,
         };
         let mut steps = Steps::new(building + if self.no_tests { 2 } else { 3 });
-        let mut wanted = vec![tools::DPKG_DEV, tools::PYTHON];
-        wanted.extend(tools::FOR_PACKAGE_TESTS.into_iter().filter(|_| !self.no_tests));
-        steps.run("tools", || {
-            if !self.no_tests {
-                run(
-                    workspace.command("helm").args(["version", "--short"]),
-                    "Install Helm, or run `.ci/install-tools`.",
-                )?;
-            }
-            setup::require(&workspace, &wanted)
-        })?;
+        steps.run("tools", || self.require_tools(&workspace))?;
+
         let binary = match &self.binary {
             Some(binary) => binary.clone(),
             None if self.no_tests => {
@@ -63,10 +54,12 @@ impl Package {
             Failure::new(format!("{}: {error}.", binary.display()), "Name a built `quorate` binary.")
         })?;
         rocksdb::prebuilt::refuse_in(&workspace, &binary)?;
+
         if self.no_tests {
             steps.run("Debian package", || pack(&workspace, &binary, &workspace.built("package", "quorate.deb")))?;
             return steps.finish("package", "");
         }
+
         let release = workspace.built("package", "release");
         steps.run("files of the release", || {
             // It may hold the files of another version.
@@ -74,18 +67,29 @@ impl Package {
             let mut build = workspace.command(workspace.root.join("cluster-configs/release.sh"));
             run(build.arg(&binary).arg(env!("CARGO_PKG_VERSION")).arg(&release), "Read the first failure above.")
         })?;
-        steps.run("tests", || {
-            let files = fs::read_dir(&release).into_iter().flatten().flatten().map(|entry| entry.path());
-            let package =
-                files.filter(|path| path.extension().is_some_and(|it| it == "deb")).map(|it| ("QUORATE_DEB", it));
-            let mut tests = pytest::command(&workspace, TESTS);
-            if self.portable || self.binary.is_none() {
-                // This turns on `test_portable.py`, which runs the binary with the compiler's glibc.
-                tests.env("QUORATE_RELEASE_COMPILER", Toolchain::provide(&workspace)?.cxx());
-            }
-            run(tests.env("QUORATE_RELEASE", &release).envs(package), "Read the first failure above.")
-        })?;
+        steps.run("tests", || self.test(&workspace, &release))?;
         steps.finish("package", "")
+    }
+
+    fn require_tools(&self, workspace: &Workspace) -> Result<Done, Failure> {
+        let mut wanted = vec![tools::DPKG_DEV, tools::PYTHON];
+        wanted.extend(tools::FOR_PACKAGE_TESTS.into_iter().filter(|_| !self.no_tests));
+        if !self.no_tests {
+            run(workspace.command("helm").args(["version", "--short"]), "Install Helm, or run `.ci/install-tools`.")?;
+        }
+        setup::require(workspace, &wanted)
+    }
+
+    /// Tests the files in the directory `release`.
+    fn test(&self, workspace: &Workspace, release: &Path) -> Result<Done, Failure> {
+        let files = fs::read_dir(release).into_iter().flatten().flatten().map(|entry| entry.path());
+        let package = files.filter(|path| path.extension().is_some_and(|it| it == "deb")).map(|it| ("QUORATE_DEB", it));
+        let mut tests = pytest::command(workspace, TESTS);
+        if self.portable || self.binary.is_none() {
+            // This turns on `test_portable.py`, which runs the binary with the compiler's glibc.
+            tests.env("QUORATE_RELEASE_COMPILER", Toolchain::provide(workspace)?.cxx());
+        }
+        run(tests.env("QUORATE_RELEASE", release).envs(package), "Read the first failure above.")
     }
 }
 
