@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::history::{Action, History, Phase, ScheduleAction};
+use crate::history::{Action, Event, History, Phase, ScheduleAction};
 
 /// The counts of one run, or the totals of several.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,74 +34,34 @@ impl Report {
     pub fn of(history: &History, took_ms: u64) -> Self {
         let mut report = Self { took_ms, ..Self::default() };
         for event in &history.events {
-            let kind = match &event.action {
-                Action::Create { .. } => "create",
-                Action::Publish { .. } | Action::PublishTo { .. } => "publish",
-                Action::Read { seen, .. } => {
-                    report.records_read += seen.len() as u64;
-                    "read"
-                }
-                Action::Transfer { .. } => "transfer",
-                Action::Operate { .. } => "operation on nodes and replicas",
-                Action::Change { .. } => "change of access",
-                Action::Audited { .. } => "read of the audit log",
-                Action::Topic { .. } => "topic",
-                Action::Found { .. } => "found",
-                Action::StreamAppend { .. } => "append",
-                Action::Store { store } => store.name(),
-                Action::Schedule { schedule: ScheduleAction::Occurrences(_) } => "read of occurrences",
-                Action::Schedule { schedule: ScheduleAction::Reminder(it) } => it.state.as_str(),
-                Action::StreamRead { .. } | Action::StreamLog { .. } => "read of a stream",
-                Action::SagaStart { .. } => "start of a saga",
-                Action::SagaAttempt { .. } => "attempt of a step",
-                Action::SagaLog { states, .. } => states.last().map_or("saga", |(_, status)| status.as_str()),
-                Action::Misbehave { request, .. } => request.as_str(),
-                Action::Kafka { kafka } => kafka.name(),
-                Action::Input { .. } => "input",
-                Action::Commit { .. } => "transaction",
-                Action::Results { messages, .. } => {
-                    report.records_read += messages.len() as u64;
-                    "read of results"
-                }
-                Action::Subscription { .. } => "subscription",
-                Action::Deliver { attempt, .. } => {
-                    report.redeliveries += u64::from(*attempt > 1);
-                    "delivery"
-                }
-                Action::Acknowledge { .. } => "ack",
-                Action::Return { .. } => "return",
-                Action::Emptied { .. } => "emptied",
-                Action::Counted { .. } => "read of counters",
-                Action::DeadLetter { .. } => "dead letter",
-                Action::DeadLetters { .. } => "read of dead letters",
-                Action::Repeated { batches, .. } => {
-                    report.repeated_batches += batches;
-                    continue;
-                }
-                Action::Fault { number, fault, detail, .. } => {
-                    let what = || format!("{} ms, {fault}: {detail}", event.at_ms);
-                    report.schedule.entry(*number).or_insert_with(what);
-                    let (begun, effective) = report.faults.entry(fault.clone()).or_default();
-                    *begun += u64::from(event.phase == Phase::Invoke);
-                    *effective += u64::from(event.phase == Phase::Ok);
-                    continue;
-                }
-                Action::Plan(_)
-                | Action::Healed
-                | Action::MixedVersions
-                | Action::Compared { .. }
-                | Action::Invariant { .. }
-                | Action::Resources { .. }
-                | Action::Revoked { .. }
-                | Action::Broken { .. } => continue,
-            };
-            if event.phase != Phase::Invoke {
+            report.count_details(event);
+            if event.phase != Phase::Invoke
+                && let Some(kind) = operation_kind(&event.action)
+            {
                 let end = format!("{kind} {:?}", event.phase).to_lowercase();
                 report.acknowledged += u64::from(end == "publish ok");
                 *report.operations.entry(end).or_default() += 1;
             }
         }
         report
+    }
+
+    /// Counts the records, redeliveries, repeated batches and faults that an event reports.
+    fn count_details(&mut self, event: &Event) {
+        match &event.action {
+            Action::Read { seen, .. } => self.records_read += seen.len() as u64,
+            Action::Results { messages, .. } => self.records_read += messages.len() as u64,
+            Action::Deliver { attempt, .. } => self.redeliveries += u64::from(*attempt > 1),
+            Action::Repeated { batches, .. } => self.repeated_batches += batches,
+            Action::Fault { number, fault, detail, .. } => {
+                let what = || format!("{} ms, {fault}: {detail}", event.at_ms);
+                self.schedule.entry(*number).or_insert_with(what);
+                let (begun, effective) = self.faults.entry(fault.clone()).or_default();
+                *begun += u64::from(event.phase == Phase::Invoke);
+                *effective += u64::from(event.phase == Phase::Ok);
+            }
+            _ => {}
+        }
     }
 
     /// Adds another run.
@@ -121,6 +81,53 @@ impl Report {
             *sum = (sum.0 + begun, sum.1 + effective);
         }
     }
+}
+
+/// The name under which the report counts an operation. `None` if the action isn't an operation.
+fn operation_kind(action: &Action) -> Option<&str> {
+    let kind = match action {
+        Action::Create { .. } => "create",
+        Action::Publish { .. } | Action::PublishTo { .. } => "publish",
+        Action::Read { .. } => "read",
+        Action::Transfer { .. } => "transfer",
+        Action::Operate { .. } => "operation on nodes and replicas",
+        Action::Change { .. } => "change of access",
+        Action::Audited { .. } => "read of the audit log",
+        Action::Topic { .. } => "topic",
+        Action::Found { .. } => "found",
+        Action::StreamAppend { .. } => "append",
+        Action::Store { store } => store.name(),
+        Action::Schedule { schedule: ScheduleAction::Occurrences(_) } => "read of occurrences",
+        Action::Schedule { schedule: ScheduleAction::Reminder(it) } => it.state.as_str(),
+        Action::StreamRead { .. } | Action::StreamLog { .. } => "read of a stream",
+        Action::SagaStart { .. } => "start of a saga",
+        Action::SagaAttempt { .. } => "attempt of a step",
+        Action::SagaLog { states, .. } => states.last().map_or("saga", |(_, status)| status.as_str()),
+        Action::Misbehave { request, .. } => request.as_str(),
+        Action::Kafka { kafka } => kafka.name(),
+        Action::Input { .. } => "input",
+        Action::Commit { .. } => "transaction",
+        Action::Results { .. } => "read of results",
+        Action::Subscription { .. } => "subscription",
+        Action::Deliver { .. } => "delivery",
+        Action::Acknowledge { .. } => "ack",
+        Action::Return { .. } => "return",
+        Action::Emptied { .. } => "emptied",
+        Action::Counted { .. } => "read of counters",
+        Action::DeadLetter { .. } => "dead letter",
+        Action::DeadLetters { .. } => "read of dead letters",
+        Action::Repeated { .. }
+        | Action::Fault { .. }
+        | Action::Plan(_)
+        | Action::Healed
+        | Action::MixedVersions
+        | Action::Compared { .. }
+        | Action::Invariant { .. }
+        | Action::Resources { .. }
+        | Action::Revoked { .. }
+        | Action::Broken { .. } => return None,
+    };
+    Some(kind)
 }
 
 impl fmt::Display for Report {

@@ -95,6 +95,28 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
         _ => None,
     });
     let Some(expected) = plans.next() else { return vec!["nobody said what should be covered".to_owned()] };
+
+    let mut missing = missing_of_faults(expected, history, operations);
+    missing.extend(missing_of_reads(expected, operations));
+    missing.extend(missing_of_operations(expected, history));
+    missing.extend(missing_of_workloads(expected, history));
+    missing.extend(missing_of_subscriptions(expected, operations));
+
+    let compared = |event: &&Event| matches!(event.action, Action::Compared { replicas: 2.., .. });
+    let compared = history.events.iter().filter(compared).count();
+    if compared < expected.groups {
+        missing.push(format!("replicas of {compared} groups were compared, not of {}", expected.groups));
+    }
+    missing
+}
+
+/// Whether an operation of the wanted kind has succeeded.
+fn happened(history: &History, wanted: Wanted) -> bool {
+    history.events.iter().any(|event| event.phase == Phase::Ok && wanted(&event.action))
+}
+
+/// Each planned fault must have taken effect, and each partition must have worked again after the faults.
+fn missing_of_faults(expected: &Expected, history: &History, operations: &Operations<'_>) -> Vec<String> {
     let mut missing = Vec::new();
     let faults = faults(history);
     for fault in &expected.faults {
@@ -105,6 +127,7 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
             missing.push(format!("fault {fault} happened {begun} times and never took effect"));
         }
     }
+
     let healed_at = operations.healed.map(|(at, _)| at);
     if healed_at.is_none() {
         missing.push("the faults never ended".to_owned());
@@ -116,6 +139,12 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
             missing.push(format!("no message that partition {partition} took and acknowledged after the faults"));
         }
     }
+    missing
+}
+
+/// The log must have been read in each planned way, and the final reads must show the planned retention.
+fn missing_of_reads(expected: &Expected, operations: &Operations<'_>) -> Vec<String> {
+    let mut missing = Vec::new();
     let is_read = expected.partitions > 0 && expected.subscriptions == 0;
     let of_log = usize::from(is_read);
     for (purpose, least) in [(Purpose::Snapshot, of_log), (Purpose::Final, expected.final_reads)] {
@@ -129,6 +158,7 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
     if is_read && !followed {
         missing.push("no reader that followed the log".to_owned());
     }
+
     let begins_later = |read: &Read<'_>| {
         (0..expected.partitions).any(|partition| read.log_start(partition, operations.keep_messages) > 0)
     };
@@ -140,38 +170,50 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
     if expected.trimmed && finals.clone().any(has_enough) && !finals.any(begins_later) {
         missing.push("retention removed nothing".to_owned());
     }
-    let happened =
-        |wanted: Wanted| history.events.iter().any(|event| event.phase == Phase::Ok && wanted(&event.action));
-    if expected.freed && !happened(|action| matches!(action, Action::Counted { log, .. } if log.start > 0)) {
+    missing
+}
+
+/// Each planned kind of operation must have succeeded at least once.
+fn missing_of_operations(expected: &Expected, history: &History) -> Vec<String> {
+    let mut missing = Vec::new();
+    if expected.freed && !happened(history, |action| matches!(action, Action::Counted { log, .. } if log.start > 0)) {
         missing.push("the queue freed nothing".to_owned());
     }
-    if expected.repeats && !happened(|action| matches!(action, Action::Repeated { batches: 1.., .. })) {
+    if expected.repeats && !happened(history, |action| matches!(action, Action::Repeated { batches: 1.., .. })) {
         missing.push("no batch was sent again".to_owned());
     }
+
     // Most requests to move replicas are rightly refused or time out, so in a short run all of them may be.
     let is_order = |event: &&Event| event.phase == Phase::Invoke && matches!(event.action, Action::Operate { .. });
     let were_few = (1..MOVE_REQUESTS_ENOUGH).contains(&history.events.iter().filter(is_order).count());
-    if expected.moves && !were_few && !happened(|action| matches!(action, Action::Operate { .. })) {
+    if expected.moves && !were_few && !happened(history, |action| matches!(action, Action::Operate { .. })) {
         missing.push("no order to move anything was carried out".to_owned());
     }
+
     for (operation, wanted) in TOPIC_OPERATIONS {
-        if expected.topics && !happened(wanted) {
+        if expected.topics && !happened(history, wanted) {
             missing.push(format!("no topic was {operation}"));
         }
     }
     // Clients of routes commit no transactions of their own.
     for (what, wanted) in TRANSACTIONS.into_iter().skip(usize::from(expected.routes)) {
-        if (expected.transactions || expected.routes) && !happened(wanted) {
+        if (expected.transactions || expected.routes) && !happened(history, wanted) {
             missing.push(format!("no {what}"));
         }
     }
+    missing
+}
+
+/// The coverage that the misbehaving client and the workloads with checkers of their own lack.
+fn missing_of_workloads(expected: &Expected, history: &History) -> Vec<String> {
+    let mut missing = Vec::new();
     if expected.schedules {
         missing.extend(super::schedules::missing(history));
     }
     if expected.store {
         missing.extend(super::store::missing(history));
     }
-    if expected.misbehaving && !happened(|action| matches!(action, Action::Misbehave { .. })) {
+    if expected.misbehaving && !happened(history, |action| matches!(action, Action::Misbehave { .. })) {
         missing.push("no response to the misbehaving client".to_owned());
     }
     if expected.streams {
@@ -182,12 +224,6 @@ pub(super) fn missing(history: &History, operations: &Operations<'_>) -> Vec<Str
     }
     if expected.sagas {
         missing.extend(super::sagas::missing(history));
-    }
-    missing.extend(missing_of_subscriptions(expected, operations));
-    let compared = |event: &&Event| matches!(event.action, Action::Compared { replicas: 2.., .. });
-    let compared = history.events.iter().filter(compared).count();
-    if compared < expected.groups {
-        missing.push(format!("replicas of {compared} groups were compared, not of {}", expected.groups));
     }
     missing
 }
@@ -205,6 +241,7 @@ fn missing_of_subscriptions(plan: &Expected, operations: &Operations<'_>) -> Vec
     {
         missing.push("no message that a member of a share group has acknowledged".to_owned());
     }
+
     for (subscription, made) in &deliveries.subscriptions {
         if made.max_attempts.is_some() && !letters.keys().any(|place| place.subscription == *subscription) {
             missing.push(format!("no message of {subscription} that became a dead letter"));
@@ -216,25 +253,9 @@ fn missing_of_subscriptions(plan: &Expected, operations: &Operations<'_>) -> Vec
         if made.region.is_some() && regions().all(|region| made.wants(region)) {
             missing.push(format!("no message that {subscription} doesn't want"));
         }
-        let taken = || deliveries.taken.iter().filter(|delivery| delivery.place.subscription == *subscription);
-        let later = |at: usize| operations.healed.is_some_and(|(healed_at, _)| at > healed_at);
-        if !taken().any(|delivery| delivery.confirmed().is_some_and(|end| later(end.at))) {
-            missing.push(format!("no message of {subscription} that was acknowledged after the faults"));
-        }
-        if !taken().any(|delivery| delivery.returned().is_some()) {
-            missing.push(format!("no message of {subscription} that was returned"));
-        }
-        let mut silent: BTreeMap<_, u32> = BTreeMap::new();
-        for delivery in taken().filter(|delivery| delivery.reply.is_none()) {
-            let first = silent.entry(delivery.place).or_insert(delivery.attempt);
-            *first = delivery.attempt.min(*first);
-        }
-        let came_again =
-            |delivery: &Delivery<'_>| silent.get(&delivery.place).is_some_and(|before| delivery.attempt > *before);
-        if !taken().any(came_again) {
-            missing.push(format!("no message of {subscription} that was kept for too long, and came again"));
-        }
+        missing.extend(missing_of_deliveries(subscription, operations));
     }
+
     if expected > 0 && deliveries.left.is_none() {
         missing.push("nobody waited until everything was settled".to_owned());
     }
@@ -244,6 +265,32 @@ fn missing_of_subscriptions(plan: &Expected, operations: &Operations<'_>) -> Vec
     let skipped = |(message, publish, _): (&str, &Publish<'_>, u64)| is_over(publish) && !was_taken.contains(message);
     if plan.expiries && !operations.acknowledged().any(skipped) {
         missing.push("no message that expired before anybody took it".to_owned());
+    }
+    missing
+}
+
+/// A subscription must have had an ack after the faults, a nack, and a lease that expired.
+fn missing_of_deliveries(subscription: &str, operations: &Operations<'_>) -> Vec<String> {
+    let deliveries = &operations.deliveries;
+    let mut missing = Vec::new();
+    let taken = || deliveries.taken.iter().filter(|delivery| delivery.place.subscription == subscription);
+    let later = |at: usize| operations.healed.is_some_and(|(healed_at, _)| at > healed_at);
+    if !taken().any(|delivery| delivery.confirmed().is_some_and(|end| later(end.at))) {
+        missing.push(format!("no message of {subscription} that was acknowledged after the faults"));
+    }
+    if !taken().any(|delivery| delivery.returned().is_some()) {
+        missing.push(format!("no message of {subscription} that was returned"));
+    }
+
+    let mut silent: BTreeMap<_, u32> = BTreeMap::new();
+    for delivery in taken().filter(|delivery| delivery.reply.is_none()) {
+        let first = silent.entry(delivery.place).or_insert(delivery.attempt);
+        *first = delivery.attempt.min(*first);
+    }
+    let came_again =
+        |delivery: &Delivery<'_>| silent.get(&delivery.place).is_some_and(|before| delivery.attempt > *before);
+    if !taken().any(came_again) {
+        missing.push(format!("no message of {subscription} that was kept for too long, and came again"));
     }
     missing
 }

@@ -22,36 +22,46 @@ pub(super) fn errors(history: &History) -> Vec<String> {
     fatal.collect()
 }
 
+/// The outcome and the records of each transaction that has ended, by its transactional id and its number.
+type Transactions<'a> = BTreeMap<(&'a str, i64), (Phase, &'a [Seen])>;
+
+/// The partition, offset and message of each record in the final read.
+type Log<'a> = BTreeSet<(u32, u64, &'a str)>;
+
+/// A read with the isolation level `read_committed`.
+struct CommittedRead<'a> {
+    process: &'a str,
+    is_final: bool,
+    seen: &'a [Seen],
+}
+
 /// Every read must be a prefix of one log, which has exactly the records of the committed transactions.
 pub(super) fn transactions(history: &History) -> Vec<String> {
     let mut evidence = Vec::new();
-    let mut ended = BTreeMap::new();
+    let mut ended = Transactions::new();
     let mut reads = Vec::new();
     let mut offsets = Vec::new();
     for (_, event, action) in actions(history).filter(|(_, event, _)| event.phase != Phase::Invoke) {
         match action {
-            KafkaAction::Transaction { id, number, records } => _ = ended.insert((id, *number), (event.phase, records)),
-            KafkaAction::ReadCommitted { is_final, seen } => reads.push((&event.process, *is_final, seen)),
-            KafkaAction::TransactionOffset { id, last, offset } => offsets.push((id, *last, *offset)),
+            KafkaAction::Transaction { id, number, records } => {
+                ended.insert((id.as_str(), *number), (event.phase, records.as_slice()));
+            }
+            KafkaAction::ReadCommitted { is_final, seen } => {
+                reads.push(CommittedRead { process: &event.process, is_final: *is_final, seen });
+            }
+            KafkaAction::TransactionOffset { id, last, offset } => offsets.push((id.as_str(), *last, *offset)),
             KafkaAction::Hanging { partition, offset } => {
                 evidence.push(format!("a transaction hangs at partition {partition} offset {offset}"));
             }
             _ => {}
         }
     }
-    let committable = ended.values().filter(|(phase, _)| *phase != Phase::Fail).flat_map(|(_, records)| records.iter());
-    let committable: BTreeSet<_> = committable.map(key).collect();
-    for (process, _, seen) in &reads {
-        evidence.extend(seen.iter().map(key).filter(|record| !committable.contains(record)).map(
-            |(partition, offset, it)| {
-                format!(
-                    "{process} read {it} at partition {partition} offset {offset}, where no transaction committed it"
-                )
-            },
-        ));
-    }
-    let Some((_, _, last_read)) = reads.iter().find(|(_, is_final, _)| *is_final) else { return evidence };
-    let log: BTreeSet<_> = last_read.iter().map(key).collect();
+
+    evidence.extend(uncommitted_records(&ended, &reads));
+    let Some(last_read) = reads.iter().find(|read| read.is_final) else { return evidence };
+    let log: Log<'_> = last_read.seen.iter().map(key).collect();
+
+    // A transaction counts as committed if the log has one of its records, and then the log must have all of them.
     let mut committed = BTreeSet::new();
     for (&(id, number), (phase, records)) in &ended {
         let found = records.iter().filter(|record| log.contains(&key(record))).count();
@@ -64,27 +74,47 @@ pub(super) fn transactions(history: &History) -> Vec<String> {
                 .push(format!("transaction {id}/{number} ended as {phase:?}; {found} of its {all} records are there"));
         }
     }
-    for (process, is_final, seen) in reads {
-        for partition in log
-            .iter()
-            .map(|(partition, ..)| *partition)
-            .chain(seen.iter().map(|it| it.partition))
-            .collect::<BTreeSet<_>>()
-        {
-            let whole: Vec<_> = log.iter().copied().filter(|record| record.0 == partition).collect();
-            let read: Vec<_> = seen.iter().map(key).filter(|record| record.0 == partition).collect();
-            if !whole.starts_with(&read) || (is_final && read.len() < whole.len()) {
-                let agreeing = whole.iter().zip(&read).take_while(|(one, other)| one == other).count();
-                let expected = whole.get(agreeing);
-                let got = read.get(agreeing);
-                evidence.push(format!("{process} read {got:?} where the log has {expected:?}"));
-            }
-        }
-    }
+    evidence.extend(reads.iter().flat_map(|read| deviations(read, &log)));
+
     for (id, last, offset) in offsets {
         let expected = committed.range((id, 0)..=(id, last)).next_back().map_or(-1, |(_, number)| *number);
         if offset != expected {
             evidence.push(format!("after transaction {id}/{last} its group has the offset {offset}, not {expected}"));
+        }
+    }
+    evidence
+}
+
+/// Reports each record that was read although its transaction has failed, or although no transaction wrote it.
+fn uncommitted_records(ended: &Transactions<'_>, reads: &[CommittedRead<'_>]) -> Vec<String> {
+    let committable = ended.values().filter(|(phase, _)| *phase != Phase::Fail).flat_map(|(_, records)| records.iter());
+    let committable: BTreeSet<_> = committable.map(key).collect();
+
+    let mut evidence = Vec::new();
+    for CommittedRead { process, seen, .. } in reads {
+        for (partition, offset, it) in seen.iter().map(key).filter(|record| !committable.contains(record)) {
+            evidence.push(format!(
+                "{process} read {it} at partition {partition} offset {offset}, where no transaction committed it"
+            ));
+        }
+    }
+    evidence
+}
+
+/// Reports each partition in which a read isn't a prefix of the log, or in which a final read is shorter than the log.
+fn deviations(read: &CommittedRead<'_>, log: &Log<'_>) -> Vec<String> {
+    let CommittedRead { process, is_final, seen } = *read;
+    let partitions = log.iter().map(|(partition, ..)| *partition).chain(seen.iter().map(|it| it.partition));
+
+    let mut evidence = Vec::new();
+    for partition in partitions.collect::<BTreeSet<_>>() {
+        let whole: Vec<_> = log.iter().copied().filter(|record| record.0 == partition).collect();
+        let read: Vec<_> = seen.iter().map(key).filter(|record| record.0 == partition).collect();
+        if !whole.starts_with(&read) || (is_final && read.len() < whole.len()) {
+            let agreeing = whole.iter().zip(&read).take_while(|(one, other)| one == other).count();
+            let expected = whole.get(agreeing);
+            let got = read.get(agreeing);
+            evidence.push(format!("{process} read {got:?} where the log has {expected:?}"));
         }
     }
     evidence
@@ -129,6 +159,7 @@ pub(super) fn offsets(history: &History) -> Vec<String> {
     let mut by_generation = BTreeMap::<(u32, i32), Confirmed>::new();
     let mut floors = BTreeMap::new();
     let mut fetches = Vec::new();
+
     for (at, event, action) in actions(history) {
         match (action, event.phase) {
             (KafkaAction::Joined { generation }, _) => newest = newest.max(*generation),
@@ -159,20 +190,27 @@ pub(super) fn offsets(history: &History) -> Vec<String> {
             _ => {}
         }
     }
+
     for (event, partition, note, (floor, generation)) in fetches {
         let ended = by_generation.range((partition, 0)..(partition, generation));
         let floor = ended.fold(floor, |floor, (_, commits)| floor.and(*commits));
-        let wrong = match commits.get(note.as_str()) {
-            None if note.is_empty() && floor.began.is_none() => continue,
-            None => "isn't that of a commit",
-            Some(commit) if commit.phase == Phase::Fail => "was refused",
-            Some(commit) if commit.is_fenced || commit.generation < floor.generation => "is that of a fenced member",
-            Some(commit) if commit.phase == Phase::Ok && Some(commit.ended) < floor.began => "had been overwritten",
-            Some(_) => continue,
-        };
+        let Some(wrong) = why_fetch_is_wrong(note, commits.get(note.as_str()), floor) else { continue };
         evidence.push(format!("{} ms: {} fetched the offset {note:?}, which {wrong}", event.at_ms, event.process));
     }
     evidence
+}
+
+/// Says why a fetch must not have returned the offset with this note, or `None` if it may. `commit` is the commit that
+/// wrote the note, and `floor` stands for the commits that had taken effect before the fetch began.
+fn why_fetch_is_wrong(note: &str, commit: Option<&Commit>, floor: Confirmed) -> Option<&'static str> {
+    match commit {
+        None if note.is_empty() && floor.began.is_none() => None,
+        None => Some("isn't that of a commit"),
+        Some(commit) if commit.phase == Phase::Fail => Some("was refused"),
+        Some(commit) if commit.is_fenced || commit.generation < floor.generation => Some("is that of a fenced member"),
+        Some(commit) if commit.phase == Phase::Ok && Some(commit.ended) < floor.began => Some("had been overwritten"),
+        Some(_) => None,
+    }
 }
 
 /// The coverage that a run lacks.

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::mismatch::Mismatch;
 use super::model::{Model, Rejection};
-use super::operations::{Action, Consumer, CopyMethod, Filter, Step, TopicName};
+use super::operations::{Action, Consumer, CopyMethod, Filter, Name, Step, TopicName};
 use super::run::{NOTICE_TIME, Run};
 
 /// The time after which a partition has forgotten a deleted subscription.
@@ -40,16 +40,11 @@ impl Run {
         let topic = step.topic(&self.model);
         let is_queue = topic.and_then(|topic| self.model.topics.get(&topic)).is_some_and(|it| it.settings.is_queue);
         let has_handled = |model: &Model| topic.is_some_and(|topic| has_handled_message(model, topic));
+
         match step {
             // A new filter applies only to the messages that the subscription hasn't reached.
             Step::UpdateSubscription { name, change } if change.filter.is_some() => {
-                let Some(subscription) = self.model.subscriptions.get(&name).filter(|it| it.has_had_consumer) else {
-                    return Ok(());
-                };
-                if !subscription.runs_by_itself() && self.model.is_running(subscription) {
-                    self.pull_and_release(name).await?;
-                }
-                sleep(NOTICE_TIME).await;
+                return self.prepare_filter_change(name).await;
             }
             // Beside an older subscription, a new one gets the jobs that are reported at that moment.
             Step::CreateSubscription { topic, options, change, .. }
@@ -69,26 +64,12 @@ impl Run {
                 }
             }
             // Only the present leader of a partition remembers the workers that have pulled.
-            Step::DeleteGroup { name } => {
-                let share_group = self.model.subscriptions.get(&name).filter(|it| it.consumer == Consumer::ShareGroup);
-                let Some(topic) = share_group.map(|subscription| subscription.topic) else { return Ok(()) };
-                if self.model.setup.nodes > 1 {
-                    self.driver.await_preferred_leaders(topic).await?;
-                }
-                self.pull_and_release(name).await?;
-            }
+            Step::DeleteGroup { name } => return self.prepare_group_deletion(name).await,
             // The pause after a failed attempt is measured by a leader's own clock.
             Step::Advance { .. } | Step::Restart {} | Step::Kill {} | Step::TransferLeaders { .. } => {
                 return self.await_retries().await;
             }
-            Step::Copy { paused, .. } => {
-                self.await_retries().await?;
-                // A paused push subscription can't repeat the skips that its source hadn't committed yet.
-                if paused {
-                    sleep(NOTICE_TIME).await;
-                }
-                return self.audit().await;
-            }
+            Step::Copy { paused, .. } => return self.prepare_copy(paused).await,
             // A queue's cleanup must know a subscription, to find the jobs that its deletion abandons.
             Step::DeleteSubscription { .. }
                 if is_queue && has_handled(&self.model) && !self.overtakes_letters(step) =>
@@ -106,5 +87,38 @@ impl Run {
             _ => return Ok(()),
         }
         self.catch_up().await
+    }
+
+    /// Lets a subscription that has had a consumer reach the messages that it would reach in time anyway.
+    async fn prepare_filter_change(&mut self, name: Name) -> Result<(), Mismatch> {
+        let Some(subscription) = self.model.subscriptions.get(&name).filter(|it| it.has_had_consumer) else {
+            return Ok(());
+        };
+        if !subscription.runs_by_itself() && self.model.is_running(subscription) {
+            self.pull_and_release(name).await?;
+        }
+        sleep(NOTICE_TIME).await;
+        self.catch_up().await
+    }
+
+    /// If the group is a share group, lets a native worker pull from the leaders that will handle the deletion.
+    async fn prepare_group_deletion(&mut self, name: Name) -> Result<(), Mismatch> {
+        let share_group = self.model.subscriptions.get(&name).filter(|it| it.consumer == Consumer::ShareGroup);
+        let Some(topic) = share_group.map(|subscription| subscription.topic) else { return Ok(()) };
+        if self.model.setup.nodes > 1 {
+            self.driver.await_preferred_leaders(topic).await?;
+        }
+        self.pull_and_release(name).await?;
+        self.catch_up().await
+    }
+
+    /// Waits for pending retries, and compares the whole source with the model before it is copied.
+    async fn prepare_copy(&mut self, paused: bool) -> Result<(), Mismatch> {
+        self.await_retries().await?;
+        // A paused push subscription can't repeat the skips that its source hadn't committed yet.
+        if paused {
+            sleep(NOTICE_TIME).await;
+        }
+        self.audit().await
     }
 }

@@ -79,17 +79,9 @@ impl SimWorld {
     /// If the nodes' configuration is refused.
     pub fn new(seed: u64, scale: &Scale, lying_disks: bool, trace: Trace) -> Result<Self, String> {
         fastrand::seed(seed);
-        let mut sim = turmoil::Builder::new()
-            .rng_seed(seed)
-            .epoch(UNIX_EPOCH + EPOCH)
-            .enable_random_order()
-            .tick_duration(Duration::from_millis(scale.tick_ms))
-            .tcp_capacity(BACKLOG)
-            .min_message_latency(Duration::from_millis(1))
-            .max_message_latency(Duration::from_millis(scale.packet_ms))
-            .simulation_duration(Duration::from_secs(24 * 3600))
-            .build();
+        let mut sim = simulator(seed, scale);
         let nodes: Vec<u64> = (1..=scale.nodes).collect();
+
         let mut disks = Vec::new();
         let mut machines = Vec::new();
         let mut stops = Vec::new();
@@ -98,41 +90,15 @@ impl SimWorld {
         for node in nodes.iter().copied() {
             let disk = disk(node, scale.sync_ms.clone(), lying_disks, &trace);
             let stop = Stop::new(StopState::Run);
-            let level = if scale.is_upgraded { FIRST_LEVEL } else { FEATURE_LEVEL };
-            let disk_of_node = disk.disk.clone();
-            let config = config(node, &nodes, scale)?;
-            let clock_off_s = Arc::default();
-            let rewrites = scale.rewrites;
-            let inside = MachineState {
-                disk: disk_of_node,
-                config,
-                number: node,
-                level,
-                clock_off_s,
-                rewrites,
-                tiers_topics: scale.tiers_topics,
-                outdated: None,
-            };
-            let state = Machine(Arc::new(Mutex::new(inside)));
+            let state = new_machine(node, &nodes, &disk, scale)?;
             kept.lock().insert(node, disk.disk.clone());
             disks.push(disk);
             stops.push(stop.clone());
             machines.push(state.clone());
-            let kept = Arc::clone(&kept);
-            let running = running.clone();
-            sim.host(name(node), move || {
-                let state = state.clone();
-                let stop = stop.clone();
-                let kept = Arc::clone(&kept);
-                let running = running.clone();
-                async move { Ok(run_node(state, stop, kept, running).await?) }
-            });
+            add_host(&mut sim, node, state, stop, Arc::clone(&kept), running.clone());
         }
-        if let Some(ms) = scale.zone_packet_ms {
-            for (a, b) in nodes.iter().flat_map(|a| (1..*a).map(|b| (*a, b))).filter(|(a, b)| a % 3 != b % 3) {
-                sim.set_link_latency(name(a), name(b), Duration::from_millis(ms));
-            }
-        }
+        delay_links_between_zones(&mut sim, &nodes, scale);
+
         Ok(Self {
             sim,
             nodes,
@@ -435,6 +401,55 @@ fn access_to(nodes: &[u64], is_closed: bool) -> Access {
 
 fn connector() -> Connector {
     Arc::new(|address| Box::pin(async move { Ok(Box::new(connect(address).await?) as quorate_client::BoxIo) }))
+}
+
+/// A simulated network and clock without any machine.
+fn simulator(seed: u64, scale: &Scale) -> turmoil::Sim<'static> {
+    turmoil::Builder::new()
+        .rng_seed(seed)
+        .epoch(UNIX_EPOCH + EPOCH)
+        .enable_random_order()
+        .tick_duration(Duration::from_millis(scale.tick_ms))
+        .tcp_capacity(BACKLOG)
+        .min_message_latency(Duration::from_millis(1))
+        .max_message_latency(Duration::from_millis(scale.packet_ms))
+        .simulation_duration(Duration::from_secs(24 * 3600))
+        .build()
+}
+
+/// The machine of one of the first `nodes`, before its first process starts.
+fn new_machine(node: u64, nodes: &[u64], disk: &Disk, scale: &Scale) -> Result<Machine, String> {
+    let state = MachineState {
+        disk: disk.disk.clone(),
+        config: config(node, nodes, scale)?,
+        number: node,
+        level: if scale.is_upgraded { FIRST_LEVEL } else { FEATURE_LEVEL },
+        clock_off_s: Arc::default(),
+        rewrites: scale.rewrites,
+        tiers_topics: scale.tiers_topics,
+        outdated: None,
+    };
+    Ok(Machine(Arc::new(Mutex::new(state))))
+}
+
+/// Adds a machine to the simulation, which runs a new process of the node at each start of the machine.
+fn add_host(sim: &mut turmoil::Sim<'static>, node: u64, state: Machine, stop: Stop, kept: Disks, running: Running) {
+    sim.host(name(node), move || {
+        let state = state.clone();
+        let stop = stop.clone();
+        let kept = Arc::clone(&kept);
+        let running = running.clone();
+        async move { Ok(run_node(state, stop, kept, running).await?) }
+    });
+}
+
+/// Gives the links between zones their own latency, if the scale has one. Every third node is in the same zone.
+fn delay_links_between_zones(sim: &mut turmoil::Sim<'static>, nodes: &[u64], scale: &Scale) {
+    if let Some(ms) = scale.zone_packet_ms {
+        for (a, b) in nodes.iter().flat_map(|a| (1..*a).map(|b| (*a, b))).filter(|(a, b)| a % 3 != b % 3) {
+            sim.set_link_latency(name(a), name(b), Duration::from_millis(ms));
+        }
+    }
 }
 
 fn name(node: u64) -> String {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use quorate_client::{
-    DeadLetterPolicy, Message, MessageState, Missed, Reason, ScheduleSpec, SubscriptionSpec, Timing, TopicSpec,
+    Client, DeadLetterPolicy, Message, MessageState, MessageStatus, Missed, Reason, ScheduleSpec, SubscriptionSpec,
+    Timing, TopicSpec,
 };
 use tokio::time::{Instant, sleep};
 
@@ -96,18 +97,44 @@ fn a_schedule_that_is_created_again_starts_anew() {
     });
 }
 
+/// Creates the topic `jobs` with the subscription `work`, whose dead letters go to the topic `dead`.
+async fn create_jobs_with_dead_letters(client: &Client) {
+    for topic in ["jobs", "dead"] {
+        client.topics().create(TopicSpec::named(topic)).await.unwrap();
+    }
+    let dead_letter_policy = Some(DeadLetterPolicy { topic: "dead".to_owned(), max_delivery_attempts: Some(5) });
+    let spec = SubscriptionSpec { dead_letter_policy, ..SubscriptionSpec::named("work", "jobs") };
+    client.subscriptions().create(spec).await.unwrap();
+}
+
+/// The status of each of these messages in the subscription `work`.
+async fn statuses(client: &Client, ids: &[String]) -> Vec<MessageStatus> {
+    let messages = client.messages();
+    let mut all = Vec::new();
+    for id in ids {
+        all.push(messages.status("work", id).await.unwrap());
+    }
+    all
+}
+
+/// Deletes the subscription `work` during a wait for the message `id`, and checks that the wait soon fails.
+async fn assert_that_deletion_ends_a_wait(client: &Client, id: &str) {
+    let messages = client.messages();
+    let began = Instant::now();
+    let (ended, ()) = tokio::join!(messages.wait("work", id, 3_600 * SECOND), async {
+        sleep(SECOND).await;
+        client.subscriptions().delete("work").await.unwrap();
+    });
+    assert!(ended.unwrap_err().is(Reason::SubscriptionNotFound) && began.elapsed() < 5 * SECOND);
+}
+
 #[test]
 fn each_state_of_a_message_outlasts_a_restart_of_all_nodes() {
     use MessageState::{Cancelled, Dead, Done, Expired, Retrying, Running, Scheduled, Waiting};
     simulate(5, |scenario| async move {
         let client = &scenario.client;
         let hour = Duration::from_secs(3_600);
-        for topic in ["jobs", "dead"] {
-            client.topics().create(TopicSpec::named(topic)).await.unwrap();
-        }
-        let dead_letter_policy = Some(DeadLetterPolicy { topic: "dead".to_owned(), max_delivery_attempts: Some(5) });
-        let spec = SubscriptionSpec { dead_letter_policy, ..SubscriptionSpec::named("work", "jobs") };
-        client.subscriptions().create(spec).await.unwrap();
+        create_jobs_with_dead_letters(client).await;
         let publisher = client.publisher("jobs").build().await.unwrap();
         let messages = client.messages();
         let publish = async |message: Message| publisher.publish(message).await.unwrap().message_id.to_string();
@@ -138,10 +165,7 @@ fn each_state_of_a_message_outlasts_a_restart_of_all_nodes() {
 
         let expected = [Expired, Scheduled, Cancelled, Done, Dead, Retrying, Waiting];
         for _ in 0..2 {
-            let mut all = Vec::new();
-            for id in &ids {
-                all.push(messages.status("work", id).await.unwrap());
-            }
+            let all = statuses(client, &ids).await;
             assert_eq!(Vec::from_iter(all.iter().map(|it| it.state)), expected);
             assert_eq!([&all[4].last_error, &all[5].last_error], ["malformed", "down"]);
             assert!(all[1].next_time.is_some() && all[5].next_time.is_some());
@@ -155,12 +179,7 @@ fn each_state_of_a_message_outlasts_a_restart_of_all_nodes() {
         assert_eq!((numbers.backlog_messages, numbers.acknowledged_total), (0, 1), "{numbers:?}");
 
         let id = publish(Message::new("last")).await;
-        let began = Instant::now();
-        let (ended, ()) = tokio::join!(messages.wait("work", &id, hour), async {
-            sleep(SECOND).await;
-            client.subscriptions().delete("work").await.unwrap();
-        });
-        assert!(ended.unwrap_err().is(Reason::SubscriptionNotFound) && began.elapsed() < 5 * SECOND);
+        assert_that_deletion_ends_a_wait(client, &id).await;
     });
 }
 

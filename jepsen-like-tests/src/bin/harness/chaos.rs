@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, ValueEnum};
 use quorate_jepsen::checker::Verdict;
-use quorate_jepsen::history::{Action, Phase};
+use quorate_jepsen::history::{Action, History, Phase};
 use quorate_jepsen::nemesis::{self, DAMAGED_ENTRIES, Kind, Schedule, Timing};
 use quorate_jepsen::plot;
 use quorate_jepsen::report::Report;
@@ -101,7 +101,7 @@ const LARGE_BYTES_TO_DAMAGE: usize = 12_000;
 const KEPT_MESSAGES: u64 = 5_000;
 
 pub(crate) fn chaos(arguments: &Arguments) -> Result<Verdict, String> {
-    let Arguments { workload: job, duration, seed, nodes, logs, .. } = arguments.clone();
+    let job = arguments.workload;
     let host = Host::detect();
     let (mut kinds, mut missing) = nemesis::real::kinds(&host);
     if !matches!(job, Job::Log | Job::Retries | Job::Queue | Job::Shares) {
@@ -115,33 +115,78 @@ pub(crate) fn chaos(arguments: &Arguments) -> Result<Verdict, String> {
         kinds.iter().try_for_each(|kind| print_line(format!("fault {}", kind.name)))?;
         return Ok(Verdict::Pass);
     }
+
+    check_combinations(arguments)?;
+    let mut faults = choose(kinds, &missing, arguments)?;
+    faults.extend(arguments.upgrade_from.iter().map(|_| nemesis::real::upgrade()));
+    faults.extend(arguments.close.then(nemesis::real::close));
+    let title = plot_title(arguments, &faults);
+    let temporary = || std::env::temp_dir().join(format!("chaos-logs-{}", std::process::id()));
+    let directory = arguments.logs.clone().unwrap_or_else(temporary);
+    let options = plan(arguments, faults, directory.clone())?;
+
+    let outcome = run(&options, &host)?;
+    if let Some(path) = &arguments.history {
+        outcome.history.write_file(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    }
+    if let Some(path) = &arguments.plot {
+        plot::draw(path, &title, &outcome.history).map_err(|error| format!("{}: {error}", path.display()))?;
+    }
+
+    let faults = report_events(&outcome.history, arguments.verbose)?;
+    let failed = |error: io::Error| format!("{}: {error}", directory.display());
+    if arguments.logs.is_none() && matches!(outcome.verdict, Verdict::Pass) {
+        fs::remove_dir_all(&directory).map_err(failed)?;
+    } else {
+        fs::write(directory.join("faults.txt"), faults).map_err(failed)?;
+        print_line(format!("logs of the nodes and list of faults: {}", directory.display()))?;
+    }
+
+    print_line(Report::of(&outcome.history, outcome.took_ms))?;
+    print_line(format!("verdict: {}", outcome.verdict))?;
+    Ok(outcome.verdict)
+}
+
+/// Refuses options that can't be used together.
+fn check_combinations(arguments: &Arguments) -> Result<(), String> {
+    let job = arguments.workload;
     if arguments.close && arguments.faults != "none" {
         return Err("--close needs --faults none: faults find leaders and replace nodes without an API key".to_owned());
     }
     if matches!(job, Job::Kafka | Job::Shares) && arguments.upgrade_from.is_some() {
         return Err(format!("the workload {} can't begin on an older version: all nodes must know it", job.name()));
     }
-    let mut faults = choose(kinds, &missing, arguments)?;
-    faults.extend(arguments.upgrade_from.iter().map(|_| nemesis::real::upgrade()));
-    faults.extend(arguments.close.then(nemesis::real::close));
+    Ok(())
+}
+
+fn plot_title(arguments: &Arguments, faults: &[Kind<RealWorld>]) -> String {
+    let Arguments { workload: job, seed, nodes, .. } = *arguments;
+    let names: Vec<&str> = faults.iter().map(|kind| kind.name).collect();
+    let shown = match names.len() {
+        0 => "none".to_owned(),
+        1..=NAMES_IN_TITLE => names.join(", "),
+        kinds => format!("{kinds} kinds"),
+    };
+    format!("seed {seed}, {nodes} nodes, workload {}, faults: {shown}", job.name())
+}
+
+/// Derives the run's options from the arguments and the seed, and prints them. The nodes' logs go to `logs`.
+fn plan(arguments: &Arguments, faults: Vec<Kind<RealWorld>>, logs: PathBuf) -> Result<Options, String> {
+    let Arguments { workload: job, duration, seed, nodes, .. } = *arguments;
     let names: Vec<&str> = faults.iter().map(|kind| kind.name).collect();
     print_line(format!(
         "options: seed {seed}, {nodes} nodes, workload {}, {duration} s with faults [{}]",
         job.name(),
         names.join(", ")
     ))?;
-    let shown = match names.len() {
-        0 => "none".to_owned(),
-        1..=NAMES_IN_TITLE => names.join(", "),
-        kinds => format!("{kinds} kinds"),
-    };
-    let title = format!("seed {seed}, {nodes} nodes, workload {}, faults: {shown}", job.name());
+
     let quorate = arguments.quorate.clone().map_or_else(quorate_beside_this_program, Ok)?;
     let large_bytes_min = if names.contains(&DAMAGED_ENTRIES) { LARGE_BYTES_TO_DAMAGE } else { 1 };
     let seconds = duration..=2 * duration;
     let schedule = Schedule { kinds: faults, timing: TIMING, seed, seconds, times: 1, skipped: BTreeSet::new() };
     let load = load(seed, job, arguments.load, arguments.large_bytes.max(large_bytes_min));
     let suspect_after_ms = SUSPECT_AFTER_MS;
+
     let older = arguments.upgrade_from.clone();
     // Feature level 1 has no TLS between nodes, and the older version may have that level.
     let encrypts = older.is_none() && seed.is_multiple_of(2);
@@ -153,23 +198,20 @@ pub(crate) fn chaos(arguments: &Arguments) -> Result<Verdict, String> {
     let variety =
         Variety { threads: older.is_none().then_some(1 + (seed + 1) % 3), encrypts_at_rest, restores: seed % 4 >= 2 };
     print_line(format!("{variety:?}"))?;
-    let directory = logs.unwrap_or_else(|| std::env::temp_dir().join(format!("chaos-logs-{}", std::process::id())));
-    let logs = Some(directory.clone());
-    let options = Options { job, load, schedule, suspect_after_ms, encrypts, variety, nodes, quorate, older, logs };
-    let outcome = run(&options, &host)?;
-    if let Some(path) = &arguments.history {
-        outcome.history.write_file(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    }
-    if let Some(path) = &arguments.plot {
-        plot::draw(path, &title, &outcome.history).map_err(|error| format!("{}: {error}", path.display()))?;
-    }
+
+    Ok(Options { job, load, schedule, suspect_after_ms, encrypts, variety, nodes, quorate, older, logs: Some(logs) })
+}
+
+/// Prints the resources that each node has used, and with `verbose` also each fault. Returns the list of faults, with
+/// one line for each.
+fn report_events(history: &History, verbose: bool) -> Result<String, String> {
     let mut faults = String::new();
-    for event in outcome.history.events.iter().filter(|event| event.phase != Phase::Invoke) {
+    for event in history.events.iter().filter(|event| event.phase != Phase::Invoke) {
         match &event.action {
             Action::Fault { fault, detail, .. } => {
                 let line = format!("{:>7} ms: {fault} {}: {detail}", event.at_ms, effect(event.phase));
                 faults.extend([line.as_str(), "\n"]);
-                if arguments.verbose {
+                if verbose {
                     print_line(line)?;
                 }
             }
@@ -180,16 +222,7 @@ pub(crate) fn chaos(arguments: &Arguments) -> Result<Verdict, String> {
             _ => {}
         }
     }
-    let failed = |error: io::Error| format!("{}: {error}", directory.display());
-    if arguments.logs.is_none() && matches!(outcome.verdict, Verdict::Pass) {
-        fs::remove_dir_all(&directory).map_err(failed)?;
-    } else {
-        fs::write(directory.join("faults.txt"), faults).map_err(failed)?;
-        print_line(format!("logs of the nodes and list of faults: {}", directory.display()))?;
-    }
-    print_line(Report::of(&outcome.history, outcome.took_ms))?;
-    print_line(format!("verdict: {}", outcome.verdict))?;
-    Ok(outcome.verdict)
+    Ok(faults)
 }
 
 fn effect(phase: Phase) -> &'static str {

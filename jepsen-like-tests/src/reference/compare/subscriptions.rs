@@ -140,12 +140,10 @@ fn compare_partition(
     let entries = model.entries_of(subscription);
     let backlog = Vec::from_iter(entries.filter(|(place, ..)| place.partition == *partition && places.contains(place)));
     compare_position(&backlog, log.end_offset, position_offset.unwrap_or(0), it);
-    let lowest = backlog.first().map_or(log.end_offset, |(place, ..)| place.offset);
-    it.count("the lowest owed offset", lowest, lowest_owed_offset.unwrap_or(0));
+    compare_lowest_owed(&backlog, log.end_offset, lowest_owed_offset.unwrap_or(0), it);
     compare_depths(&backlog, model.now_ms, depths, it);
     compare_retries(&backlog, model.now_ms, *delayed_messages, attempts, it);
-    let has_due = backlog.iter().any(|(.., content)| content.is_due(model.now_ms));
-    it.equal("the presence of the oldest message's age", has_due, oldest_unacknowledged_age.is_some());
+    compare_oldest_age(&backlog, model.now_ms, oldest_unacknowledged_age.is_some(), it);
 }
 
 /// The position is the offset of the oldest unsettled message. One with a priority or a delay needn't hold it back.
@@ -154,6 +152,17 @@ fn compare_position(backlog: &Backlog<'_>, end_offset: u64, position: u64, it: &
     let mut ordinary = backlog.iter().filter(|(.., content)| content.priority == 0 && content.deliver_at_ms.is_none());
     let oldest_ordinary = ordinary.next().map_or(end_offset, |(place, ..)| place.offset);
     it.within("a subscription's position", oldest, oldest_ordinary, position);
+}
+
+fn compare_lowest_owed(backlog: &Backlog<'_>, end_offset: u64, shown: u64, it: &mut Comparison<'_>) {
+    let lowest = backlog.first().map_or(end_offset, |(place, ..)| place.offset);
+    it.count("the lowest owed offset", lowest, shown);
+}
+
+/// The status shows the age of the oldest message exactly if some message of the backlog is due.
+fn compare_oldest_age(backlog: &Backlog<'_>, now_ms: u64, is_shown: bool, it: &mut Comparison<'_>) {
+    let has_due = backlog.iter().any(|(.., content)| content.is_due(now_ms));
+    it.equal("the presence of the oldest message's age", has_due, is_shown);
 }
 
 fn compare_depths(backlog: &Backlog<'_>, now_ms: u64, shown: &[pb::PriorityDepth], it: &mut Comparison<'_>) {
