@@ -86,16 +86,14 @@ impl Tier {
         Ok(())
     }
 
-    async fn start<'a>(&self, quorate: &'a Path) -> Result<Running<'a>, Failure> {
-        let mut processes = Processes::new()?;
-        let [minio_port, ports @ ..] = free_ports::<7>()?;
-        let address = |port: u16| format!("127.0.0.1:{port}");
+    /// Starts MinIO with the bucket `history`, and waits until it listens.
+    async fn start_minio(&self, processes: &mut Processes, port: u16) -> Result<(), Failure> {
         let home = processes.directory().to_owned();
         std::fs::create_dir_all(home.join("objects/history"))?;
 
         let mut minio = Command::new(&self.minio);
         minio
-            .args(["server", "--quiet", "--address", &address(minio_port)])
+            .args(["server", "--quiet", "--address", &format!("127.0.0.1:{port}")])
             .arg(home.join("objects"))
             .env("HOME", &home);
         minio.envs([
@@ -105,7 +103,16 @@ impl Tier {
             ("MINIO_UPDATE", "off"),
         ]);
         processes.start("minio", &mut minio)?;
-        processes.wait_for_port("minio", minio_port).await?;
+        processes.wait_for_port("minio", port).await?;
+        Ok(())
+    }
+
+    async fn start<'a>(&self, quorate: &'a Path) -> Result<Running<'a>, Failure> {
+        let mut processes = Processes::new()?;
+        let [minio_port, ports @ ..] = free_ports::<7>()?;
+        let address = |port: u16| format!("127.0.0.1:{port}");
+        let home = processes.directory().to_owned();
+        self.start_minio(&mut processes, minio_port).await?;
 
         let endpoint = address(crate::distance::proxy(minio_port, Duration::from_millis(self.latency_ms)).await?);
         let voters = Vec::from_iter((1..=3).map(|id| format!("{id}={}", address(ports[id + 2])))).join(",");
