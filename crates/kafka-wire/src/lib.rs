@@ -22,6 +22,7 @@ pub use self::writer::Writer;
 
 /// The requests and responses. `messages/*.json` describes their fields.
 #[allow(missing_docs, unused_imports, unused_mut, clippy::all, clippy::wildcard_imports, reason = "generated code")]
+#[allow(clippy::too_many_lines, reason = "generated code")]
 pub mod messages {
     use bytes::Bytes;
 

@@ -12,6 +12,7 @@ mod unary;
 mod watch;
 
 // Modules are nested like the Protobuf packages, because generated code uses relative paths.
+#[allow(clippy::too_many_lines, reason = "generated code")]
 mod quorate {
     pub mod v1 {
         tonic::include_proto!("quorate.v1");

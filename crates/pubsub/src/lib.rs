@@ -12,7 +12,7 @@ mod service;
 
 pub use service::{add_services, retryable, start_expiry};
 
-#[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
+#[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all, clippy::too_many_lines)]
 mod generated {
     pub mod google {
         pub mod pubsub {

@@ -56,7 +56,7 @@ pub(crate) fn dev(arguments: &[String]) -> Result<(), Failure> {
 
 pub(crate) fn verify() -> Result<(), Failure> {
     let mut workspace = Workspace::find()?;
-    let mut steps = Steps::new(23);
+    let mut steps = Steps::new(24);
 
     steps.check("tools of the build", || setup::check(&workspace, &tools::FOR_BUILDING));
     steps.check("flags of RocksDB", || rocksdb::check(&workspace));
@@ -73,6 +73,7 @@ pub(crate) fn verify() -> Result<(), Failure> {
     steps.check("tests that no suite compiles", || tidy::uncompiled_tests(&workspace));
     steps.check("stray files", || tidy::top(&workspace.root));
     steps.check("file lengths and names", || tidy::files_and_names(&workspace.root));
+    steps.check("tuples in `let`s and parameters", || tidy::needless_tuples(&workspace.root));
     steps.check("planted bugs and what catches them", || sabotage::check(&workspace.root));
     steps.check("width of prose and comments", || tidy::line_widths(&workspace.root));
     steps.check("links in the documentation", || tidy::links(&workspace.root));

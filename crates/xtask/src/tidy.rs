@@ -6,6 +6,7 @@
 //! - [`manifests`]: which crate may depend on which
 //! - [`sources`]: how long a file may be, and what it may not be called
 //! - [`layers`]: which module of the broker may import which
+//! - [`tuples`]: tuples that only pack the values of a `let` or of parameters together
 //! - [`uncompiled_tests`]: tests that no suite contains
 //! - [`width`]: how wide prose and comments may be
 //! - [`pages`]: the targets of links in the documentation
@@ -22,6 +23,7 @@ mod layers;
 mod manifests;
 mod pages;
 mod sources;
+mod tuples;
 mod uncompiled_tests;
 mod width;
 
@@ -99,6 +101,14 @@ pub(crate) fn files_and_names(root: &Path) -> Result<Done, Failure> {
         complaints.extend(sources::module_style_complaint(&name));
     }
     conclude(&complaints, "Split a long file by subject, or rename the file.")
+}
+
+pub(crate) fn needless_tuples(root: &Path) -> Result<Done, Failure> {
+    let mut complaints = Vec::new();
+    for path in files_with_extension(root, &["rs"])? {
+        complaints.extend(tuples::complaints(&path, &read(&root.join(&path))?));
+    }
+    conclude(&complaints, "Write one `let` for each variable. Give each parameter its own name, or pass a struct.")
 }
 
 pub(crate) fn line_widths(root: &Path) -> Result<Done, Failure> {
