@@ -1,5 +1,5 @@
-//! Converts deliveries, acks and ack results between `quorate.v1` and the broker's types. Nodes also use these messages
-//! with each other.
+//! Converts deliveries, acks and ack results between `quorate.v1` and the broker's types. The nodes use the same
+//! protobuf messages when they forward deliveries and acks to each other.
 
 pub(crate) mod controls;
 

@@ -69,33 +69,35 @@ pub(crate) use self::status::{PartitionStatus, PriorityDepth};
 /// This node's dispatch actors, one per subscription and partition.
 pub(crate) struct Dispatch {
     actors: Mutex<BTreeMap<(GroupId, SubscriptionId), Handle>>,
+    /// The id of the newest consumer session.
     sessions: Mutex<u64>,
     /// Subscriptions that have had subscribers at this node lately. Each subscriber holds a clone of the value.
     used: Mutex<BTreeMap<SubscriptionId, Arc<()>>>,
-    /// How far each subscription's backlog is known to hold only messages with a priority or a delay.
-    searched: Mutex<BTreeMap<(GroupId, SubscriptionId), oldest::Searched>>,
+    /// For each subscription and partition, how far its backlog has been searched for the oldest message that has
+    /// neither a priority nor a delay.
+    searched: Mutex<BTreeMap<(GroupId, SubscriptionId), oldest::SearchProgress>>,
     pub(crate) lane_blocks: lane_blocks::LaneBlocks,
     /// Filter results for messages that no actor has read yet, used to count backlogs.
     evaluations: Evaluations,
     decoded: decoded::DecodedBatches,
-    /// The state that the actors of a partition share, by term.
+    /// The state that the actors of a partition share, by Raft group and term.
     siblings: Mutex<BTreeMap<(GroupId, u64), Weak<Siblings>>>,
     transfers: Transfers,
     leases: StoredLeases,
-    /// The deliveries that wait for their consumers' connections.
+    /// Counts the memory of the deliveries that wait to be written to their consumers' connections.
     memory: MemoryPool,
     /// Acks on their way to a leader on another node.
     pub(crate) forwarded_acks: Merger<(GroupId, SubscriptionId, quorate_model::NodeId), ForwardedAcks>,
-    /// The permits that this node has given out for rate limits.
+    /// For subscriptions with a rate limit, the deliveries that this node has permitted to their partitions' leaders.
     pub(crate) schedules: rate::Schedules,
-    /// The latest health of the subscriptions by which this node's routes choose.
+    /// The latest health of each subscription that a route on this node looks at to choose a destination.
     pub(crate) destinations: watch::Sender<BTreeMap<SubscriptionId, SubscriptionHealth>>,
     pub(crate) cluster: Arc<Cluster>,
     /// The client runtime, on which all actors run: filters take processor time, and must not delay heartbeats.
     runtime: tokio::runtime::Handle,
 }
 
-/// The state of a subscription in all its partitions.
+/// The health of a subscription, summed up over all its partitions.
 pub(crate) struct SubscriptionHealth {
     pub(crate) has_open_breaker: bool,
     pub(crate) backlog_age: Option<std::time::Duration>,
@@ -111,9 +113,9 @@ pub(crate) struct ForwardedAcks {
 #[derive(Clone)]
 pub(crate) struct Handle {
     actor_lock: ActorLock,
-    orders: mpsc::Sender<DispatchCommand>,
+    commands: mpsc::Sender<DispatchCommand>,
     gauges: watch::Receiver<Gauges>,
-    activity: ConsumerStats,
+    consumer_stats: ConsumerStats,
     has_kept_leases: Arc<AtomicBool>,
 }
 
@@ -125,33 +127,36 @@ pub(crate) enum DispatchCommand {
     Granted,
     /// Settles the expired messages, also without a subscriber.
     Expire,
-    /// Drops the sender, which shows that all earlier commands are handled.
+    /// The actor drops the sender. That tells the receiver that all earlier commands have been handled.
     Barrier(oneshot::Sender<()>),
-    /// Ends the actor before a transfer of leadership. It answers with its command queue.
+    /// Ends the actor before a transfer of leadership. The actor sends back its command queue, whose acks are later
+    /// forwarded to the new leader.
     Transfer(oneshot::Sender<Queue>),
     /// Removes a subscriber's session.
     Leave {
         session: SessionId,
-        /// What becomes of its messages in flight.
+        /// Decides whether the session's messages stay in flight or are redelivered.
         how: LeaveMode,
     },
     /// A transaction has settled messages.
     Settled(Vec<Position>),
     /// Asks what the dispatcher knows about messages.
     Inspect(Vec<Position>, oneshot::Sender<Vec<Inspection>>),
-    /// Cancels a message, unless it is settled, or runs and `mode` spares it.
+    /// Cancels a message that isn't settled yet. `mode` says whether a message that is already running is cancelled
+    /// too.
     Cancel {
         position: Position,
         key: Option<KeyHash>,
         mode: CancelMode,
-        /// `true` once the replicated state shows the result; `false` at the limit of gaps.
+        /// Gets `true` once the replicated state shows the result. Gets `false` if the subscription can't record
+        /// another gap between its settled messages.
         answer: oneshot::Sender<bool>,
     },
     /// Acks, nacks or extends deliveries.
     Settle {
-        say: AckAction,
+        ack_action: AckAction,
         /// The deliveries, each with the channel for its result.
-        questions: Vec<PendingAck>,
+        pending_acks: Vec<PendingAck>,
     },
 }
 
@@ -170,7 +175,7 @@ pub enum AckAction {
     /// Reports the failed attempt of a saga's step, and leaves its message in flight. The outcome is
     /// [`AckOutcome::Done`] if the attempt counts, and [`AckOutcome::Deferred`] if it doesn't. Needs feature level 5.
     JudgeStep {
-        /// Which attempt it was.
+        /// The kind of attempt that has failed, such as the step's last one.
         attempt: StepAttempt,
         /// The worker's error text.
         error: String,
@@ -197,10 +202,10 @@ impl AckAction {
 
 impl DispatchCommand {
     /// Builds a command that applies one action to several deliveries.
-    pub(crate) fn settle(say: AckAction, deliveries: &[AckId], answers: &AckSink) -> Self {
-        let action = say.action();
-        let questions = deliveries.iter().map(|delivery| PendingAck::new(*delivery, action, answers.clone()));
-        Self::Settle { questions: questions.collect(), say }
+    pub(crate) fn settle(ack_action: AckAction, deliveries: &[AckId], answers: &AckSink) -> Self {
+        let action = ack_action.action();
+        let pending_acks = deliveries.iter().map(|delivery| PendingAck::new(*delivery, action, answers.clone()));
+        Self::Settle { pending_acks: pending_acks.collect(), ack_action }
     }
 }
 
@@ -241,7 +246,7 @@ impl Dispatch {
         }
     }
 
-    /// The attempt of a message that is in flight, and when it was delivered.
+    /// The number of the current attempt of a message, and the time of its delivery; `None` if it isn't in flight.
     pub(crate) async fn delivery_of(
         &self,
         group: GroupId,
@@ -255,7 +260,7 @@ impl Dispatch {
 
     /// Number of subscribers in a partition that this node leads.
     pub(crate) fn subscribers(&self, group: GroupId, subscription: SubscriptionId) -> usize {
-        let running = self.existing(group, subscription).filter(|handle| !handle.orders.is_closed());
+        let running = self.existing(group, subscription).filter(|handle| !handle.commands.is_closed());
         running.map_or(0, |handle| handle.gauges.borrow().sessions)
     }
 
@@ -264,7 +269,7 @@ impl Dispatch {
         Arc::clone(self.used.lock().entry(subscription).or_default())
     }
 
-    /// The subscriptions that were used since the last call.
+    /// Returns the subscriptions that were used since the last call, and forgets those that nobody uses any more.
     pub(crate) fn take_used(&self) -> Vec<SubscriptionId> {
         let mut used = self.used.lock();
         let all = used.keys().copied().collect();
@@ -281,23 +286,31 @@ impl Dispatch {
     pub(crate) fn of(&self, group: &RaftGroup, partition: &Partition, subscription: &SubscriptionInfo) -> Handle {
         let mut actors = self.actors.lock();
         let key = (group.id(), subscription.id);
-        if let Some(handle) = actors.get(&key).filter(|handle| !handle.orders.is_closed()) {
+        if let Some(handle) = actors.get(&key).filter(|handle| !handle.commands.is_closed()) {
             return handle.clone();
         }
+
+        // The new actor takes over the lock of an ended one, so that it waits for that actor's last settlement.
         let actor_lock = actors.get(&key).map(|ended| ended.actor_lock.clone()).unwrap_or_default();
-        // Rarely, or attaching to many partitions would take quadratic time.
+        // Remove the handles of ended actors only when the count is a power of two. Doing it each time would make
+        // attaching to many partitions take quadratic time.
         if actors.len().is_power_of_two() {
             actors.retain(|_, handle| handle.actor_lock.is_in_use());
         }
-        let (orders, receiver) = mpsc::channel(DISPATCH_COMMANDS);
+
+        let (commands, receiver) = mpsc::channel(DISPATCH_COMMANDS);
         let (gauges, watched) = watch::channel(Gauges::default());
-        let (activity, has_kept_leases) = Default::default();
-        let handle = Handle { orders, gauges: watched, actor_lock: actor_lock.clone(), activity, has_kept_leases };
+        let (consumer_stats, has_kept_leases) = Default::default();
+        let handle =
+            Handle { commands, gauges: watched, actor_lock: actor_lock.clone(), consumer_stats, has_kept_leases };
         actors.insert(key, handle.clone());
+
+        // No actor starts during a transfer of leadership. Its commands wait for the new leader instead.
         if let Some(transfer) = self.transfer_of(group.id()) {
             transfer.keep_queue(subscription.id, receiver);
             return handle;
         }
+
         let actor = Actor {
             actor_lock,
             siblings: self.siblings_in(group, partition),
@@ -305,9 +318,9 @@ impl Dispatch {
             partition: partition.clone(),
             subscription: subscription.id,
             start: subscription.start_of(partition.id.index),
-            orders: receiver,
+            commands: receiver,
             gauges,
-            activity: handle.activity.clone(),
+            consumer_stats: handle.consumer_stats.clone(),
             stored_leases: self.leases.clone(),
             has_kept_leases: Arc::clone(&handle.has_kept_leases),
             cluster: Arc::clone(&self.cluster),
@@ -317,10 +330,11 @@ impl Dispatch {
         handle
     }
 
+    /// Returns the state that the partition's actors share in the current term, and creates it for the first actor.
     fn siblings_in(&self, group: &RaftGroup, partition: &Partition) -> Arc<Siblings> {
         let mut all = self.siblings.lock();
         let term = group.leadership().term;
-        // A replica that was rebuilt may have led in the same term.
+        // The entry may belong to an earlier replica on this node, which led in the same term before it was rebuilt.
         let known = all.get(&(group.id(), term)).and_then(Weak::upgrade).filter(|it| it.is_of(group));
         known.unwrap_or_else(|| {
             if all.len().is_power_of_two() {
@@ -347,17 +361,18 @@ impl Dispatch {
 impl Handle {
     /// Sends a command. Returns false if the actor has ended.
     pub(crate) async fn send(&self, command: DispatchCommand) -> bool {
-        self.orders.send(command).await.is_ok()
+        self.commands.send(command).await.is_ok()
     }
 
-    /// Wakes the actor to check its sessions' credit. Does nothing if its queue is full: it is about to run anyway.
+    /// Wakes the actor to check its sessions' credit. Does nothing if the actor's queue is full, because the actor is
+    /// then about to run anyway.
     pub(crate) fn wake(&self) {
-        let _ = self.orders.try_send(DispatchCommand::Granted);
+        let _ = self.commands.try_send(DispatchCommand::Granted);
     }
 
     /// Makes the actor settle expired messages. Does nothing if its queue is full.
     pub(crate) fn expire(&self) {
-        let _ = self.orders.try_send(DispatchCommand::Expire);
+        let _ = self.commands.try_send(DispatchCommand::Expire);
     }
 
     /// Returns when the actor has handled all earlier commands, or has ended.
@@ -374,6 +389,6 @@ impl Handle {
 
     /// Returns when the actor has ended.
     pub(crate) async fn ended(&self) {
-        self.orders.closed().await;
+        self.commands.closed().await;
     }
 }

@@ -31,13 +31,13 @@ use crate::routing::router::{LEADER_POLL, NextHop, Routing};
 /// Capacity of the request queue of a remote `Dispatch` stream.
 const REMOTE_REQUESTS: usize = 4;
 
-/// A partition that isn't attached any more, and why.
+/// A partition to which a consumer's session is no longer attached.
 pub struct Lost {
     /// The index of the partition.
     pub partition: u32,
-    /// The cause.
+    /// Why the attachment has ended.
     pub error: ApiError,
-    /// Whether its deliveries stay in flight.
+    /// Whether the messages that the partition has delivered stay in flight, so that the consumer can still ack them.
     pub leases_kept: bool,
 }
 
@@ -50,8 +50,9 @@ pub(crate) struct Attachments {
     tasks: JoinSet<Lost>,
     /// For each attached partition, the token that ends its attachment.
     attached: BTreeMap<u32, CancellationToken>,
-    /// The errors of the partitions that [`Attachments::end`] is ending.
+    /// For each partition whose attachment [`Attachments::end`] is ending, the error to report once it has ended.
     ending: BTreeMap<u32, ApiError>,
+    /// Marks the subscription as used for as long as the session exists.
     _in_use: Arc<()>,
     leaving: CancellationToken,
     keeping: CancellationToken,
@@ -131,20 +132,21 @@ impl Attachments {
         }
     }
 
-    /// Whether no partition is left.
+    /// Whether every attachment has ended, and [`Attachments::lost`] has reported it.
     pub(crate) fn is_empty(&self) -> bool {
         self.tasks.is_empty()
     }
 
-    /// Ends all attachments, and leaves the messages in flight. [`Attachments::lost`] reports each partition after
-    /// its last delivery.
+    /// Ends all attachments, and leaves the messages in flight. [`Attachments::lost`] reports each partition only after
+    /// that partition's last delivery has been sent to the session.
     pub(crate) fn leave_keeping_leases(&self) {
         self.keeping.cancel();
         self.leaving.cancel();
     }
 
-    /// Detaches the session, whose messages stay in flight until their ack deadlines. Returns the deliveries that it
-    /// had not received yet. The caller must hold no clone of the session.
+    /// Detaches the session, whose messages stay in flight until their ack deadlines. Returns the deliveries that were
+    /// still on their way to the session. The caller must hold no clone of the session, because a clone keeps `events`
+    /// open, and this call waits for that channel to close.
     pub(crate) async fn detach(self, mut events: mpsc::UnboundedReceiver<Event>) -> Vec<Delivery> {
         self.keeping.cancel();
         drop(self);
@@ -180,8 +182,8 @@ struct Attachment {
 }
 
 impl Attachment {
-    /// Reattaches after every leader change, until the session leaves or an error is final. Sets `has_kept` if the
-    /// last actor was local, and has left its leases to the next leader.
+    /// Reattaches after every leader change, until the session leaves or an error is final. Sets `has_kept` if the last
+    /// dispatch actor ran on this node, and has left its leases to the next leader.
     async fn keep(&self, has_kept: &mut bool) -> ApiError {
         let mut attempt = 0;
         loop {
@@ -201,6 +203,7 @@ impl Attachment {
                 }
                 Some(NextHop::Remote(leader)) => self.remote(leader).await,
             };
+
             if self.session.follows_leases {
                 // The leases have ended with the attachment.
                 self.session.send(Event::InFlight(self.partition.id.index, Credit::default()));
@@ -208,6 +211,7 @@ impl Attachment {
             if self.session.answers_recalls && has_leader {
                 self.session.send(Event::Detached(self.partition.id));
             }
+
             if self.leaving.is_cancelled() {
                 return ApiError::draining();
             }
@@ -219,6 +223,7 @@ impl Attachment {
                 Ok(()) if self.routing == Routing::Direct => return ApiError::no_leader(&self.partition.label()),
                 _ => {}
             }
+
             attempt += 1;
             tokio::select! {
                 () = sleep(LEADER_POLL) => {}
@@ -227,7 +232,7 @@ impl Attachment {
         }
     }
 
-    /// Attaches to a local actor, until it ends or the session leaves.
+    /// Attaches the session to a dispatch actor on this node, until the actor ends or the session leaves.
     async fn local(&self, handle: &Handle) {
         let mut filled = self.session.window.watch();
         self.reset();
@@ -262,7 +267,8 @@ impl Attachment {
         }
     }
 
-    /// Attaches to another node's actor, until it ends or the session leaves. Lends it credit on request.
+    /// Attaches the session to a dispatch actor on another node, until the actor ends or the session leaves. Whenever
+    /// that node asks for credit, it is lent a part of the session's.
     async fn remote(&self, leader: KnownLeader) -> Result<(), ApiError> {
         let client = self.dispatch.cluster.peers.client(leader.node, Traffic::Records);
         let mut client = client.ok_or_else(|| ApiError::no_leader(&self.partition.label()))?;
@@ -280,6 +286,7 @@ impl Attachment {
             consumer: Some(controls::wire_consumer(&self.session.identity)),
         };
         self.reset();
+
         let broken = move |status: tonic::Status| ApiError::from_peer(leader.node, &status);
         let _ = requests.send(request(Request::Open(open))).await;
         let opening = client.dispatch(for_decoding(ReceiverStream::new(receiver)));
@@ -287,6 +294,7 @@ impl Attachment {
             responses = opening => Decoded::new(responses.map_err(broken)?),
             () = self.leaving.cancelled() => return Ok(()),
         };
+
         let mut remote_stream = RemoteStream {
             session: &self.session,
             partition: self.partition.id,
@@ -309,7 +317,7 @@ struct RemoteStream<'a> {
     lent: Credit,
     /// Whether the leader has requested more credit.
     waiting: bool,
-    /// The last taken delivery that was reported to the leader.
+    /// The last delivery of which the leader has been told that the application took it.
     reported: Option<AckId>,
 }
 
@@ -333,7 +341,8 @@ impl RemoteStream<'_> {
                 () = changed(&mut taken) => self.report_taken().await,
                 () = leaving.cancelled(), if !detached => {
                     self.report_taken().await;
-                    // Wait for the leader to end the stream. Dropping it looks like a crash, which charges an attempt.
+                    // Wait for the leader to end the stream. The leader would take a dropped stream for a crash of the
+                    // consumer, and count a failed attempt.
                     detached = true;
                     let _ = self.requests.send(request(Request::Detach(keeping.is_cancelled()))).await;
                 }
@@ -356,6 +365,7 @@ impl RemoteStream<'_> {
                 self.session.memory.charge(&mut deliveries);
                 self.session.send(Event::Delivered(deliveries));
             }
+
             Some(Response::InFlight(v1::Credit { messages, bytes, .. })) => {
                 self.session.send(Event::InFlight(self.partition.index, Credit { messages: messages.into(), bytes }));
             }
@@ -368,6 +378,7 @@ impl RemoteStream<'_> {
                     self.session.send(Event::AckResult(result));
                 }
             }
+
             Some(Response::Waiting(_)) => self.waiting = true,
             Some(Response::Unspent(v1::Credit { messages, bytes, .. })) => {
                 let unspent =
@@ -390,6 +401,7 @@ impl RemoteStream<'_> {
         }
     }
 
+    /// Moves a part of the session's credit to the leader, if the session has any.
     async fn lend(&mut self) {
         let Credit { messages, bytes } = self.session.window.split(CREDIT_LENT);
         if messages == 0 {

@@ -16,7 +16,7 @@ use crate::platform::error::ApiError;
 use crate::platform::limits::REQUEST_TIME_MAX;
 use crate::routing::peers::PeerClient;
 
-/// The node that serves one partition of a subscription.
+/// Another node that leads a partition, and the subscription whose deliveries are settled there.
 pub(super) struct RemoteLeader {
     pub(super) client: PeerClient,
     pub(super) node: NodeId,
@@ -26,7 +26,7 @@ pub(super) struct RemoteLeader {
 }
 
 impl RemoteLeader {
-    /// Forwards an action in a call of its own.
+    /// Forwards an action in a call that isn't shared with other callers.
     pub(super) async fn settle(mut self, action: &AckAction, deliveries: &[AckId]) -> Result<Vec<AckResult>, ApiError> {
         let request = SettleRequest {
             group_id: self.group.get(),
@@ -42,7 +42,8 @@ impl RemoteLeader {
         Ok(response.get_ref().settlements.iter().filter_map(read).collect())
     }
 
-    /// Forwards acks. Those that arrive while a call is in flight share the next one.
+    /// Forwards acks. To save calls, the acks that arrive while an earlier call is in flight are sent together in the
+    /// next call.
     pub(super) async fn acknowledge(
         self,
         dispatch: &Dispatch,
@@ -63,12 +64,13 @@ impl RemoteLeader {
         answered.await.unwrap_or_else(|_| Ok(unknown(deliveries).collect()))
     }
 
+    /// Sends the acks of several callers in one call, and gives each caller its own results.
     async fn acknowledge_all(self, callers: Vec<ForwardedAcks>) {
         let all: Vec<AckId> = callers.iter().flat_map(|caller| &caller.deliveries).copied().collect();
         let Ok(answer) = Deadline::after(REQUEST_TIME_MAX).limit(self.settle(&AckAction::Ack, &all)).await else {
             return;
         };
-        // Two callers may acknowledge the same delivery. Each gets one of its results.
+        // Two callers may acknowledge the same delivery. The leader then returns two results, one for each caller.
         let mut outcomes: HashMap<AckId, VecDeque<AckOutcome>> = HashMap::new();
         for result in answer.iter().flatten() {
             outcomes.entry(result.delivery).or_default().push_back(result.outcome);

@@ -24,21 +24,21 @@ pub(crate) async fn settle_locally(
     dispatch: &Dispatch,
     subscription: &SubscriptionInfo,
     partition: &Partition,
-    say: &AckAction,
+    ack_action: &AckAction,
     deliveries: &[AckId],
     session: &ConsumerSession,
 ) -> bool {
     let Some(NextHop::Local(group)) = dispatch.cluster.router.route(partition.target(), 0) else { return false };
-    let command = DispatchCommand::settle(say.clone(), deliveries, &session.answers());
+    let command = DispatchCommand::settle(ack_action.clone(), deliveries, &session.answers());
     dispatch.of(&group, partition, subscription).send(command).await
 }
 
-/// Sends the action to each partition's leader. Returns the results in any order; they are unknown if a leader doesn't
-/// answer.
+/// Sends the action to each partition's leader, and returns the results in any order. If a leader doesn't answer, its
+/// deliveries get [`AckOutcome::Unknown`].
 pub(crate) async fn settle_at_leaders(
     dispatch: &Dispatch,
     subscription: &SubscriptionInfo,
-    say: &AckAction,
+    ack_action: &AckAction,
     deliveries: Vec<AckId>,
     deadline: Deadline,
 ) -> Vec<AckResult> {
@@ -48,12 +48,12 @@ pub(crate) async fn settle_at_leaders(
     }
     stream::iter(by_partition)
         .map(|(id, deliveries)| async move {
-            let action = say.action();
+            let action = ack_action.action();
             let all =
                 |outcome| deliveries.iter().map(move |delivery| AckResult { delivery: *delivery, action, outcome });
             match dispatch.cluster.partition(id.topic, id.index).await {
                 Ok(partition) => {
-                    let asked = ask(dispatch, subscription, &partition, say, &deliveries, deadline).await;
+                    let asked = ask(dispatch, subscription, &partition, ack_action, &deliveries, deadline).await;
                     asked.unwrap_or_else(|_| all(AckOutcome::Unknown).collect())
                 }
                 Err(_) => all(AckOutcome::Invalid).collect(),
@@ -64,11 +64,12 @@ pub(crate) async fn settle_at_leaders(
         .await
 }
 
+/// Applies the action to deliveries of one partition, at its leader on this node or on another.
 async fn ask(
     dispatch: &Dispatch,
     subscription: &SubscriptionInfo,
     partition: &Partition,
-    say: &AckAction,
+    ack_action: &AckAction,
     deliveries: &[AckId],
     deadline: Deadline,
 ) -> Result<Vec<AckResult>, ApiError> {
@@ -78,7 +79,7 @@ async fn ask(
             match leader {
                 Leader::Local(group) => {
                     let (answers, mut answered) = mpsc::unbounded_channel();
-                    let command = DispatchCommand::settle(say.clone(), deliveries, &AckSink::Alone(answers));
+                    let command = DispatchCommand::settle(ack_action.clone(), deliveries, &AckSink::Alone(answers));
                     if !dispatch.of(&group, partition, subscription).send(command).await {
                         return Err(ApiError::no_leader(&partition.label()));
                     }
@@ -93,9 +94,9 @@ async fn ask(
                     let partition = partition.id;
                     let subscription = subscription.id;
                     let to = RemoteLeader { client, node: leader.node, group, partition, subscription };
-                    match say {
+                    match ack_action {
                         AckAction::Ack => to.acknowledge(dispatch, deliveries).await,
-                        _ => to.settle(say, deliveries).await,
+                        _ => to.settle(ack_action, deliveries).await,
                     }
                 }
             }
@@ -103,12 +104,12 @@ async fn ask(
         .await
 }
 
-pub(super) fn to_wire(say: &AckAction, deliveries: &[AckId]) -> wire::settle_request::Say {
+pub(super) fn to_wire(ack_action: &AckAction, deliveries: &[AckId]) -> wire::settle_request::Say {
     use quorate_model::partition::subscription::deliver::{Return, StepAttempt};
 
     let ack_ids = deliveries.iter().map(ToString::to_string).collect();
     let duration = |ms: u64| prost_types::Duration::try_from(std::time::Duration::from_millis(ms)).ok();
-    match say {
+    match ack_action {
         AckAction::AckInOrder => wire::settle_request::Say::AckInOrder(v1::Ack { ack_ids }),
         AckAction::Ack | AckAction::Expire | AckAction::Dismiss => wire::settle_request::Say::Ack(v1::Ack { ack_ids }),
         AckAction::JudgeStep { attempt, error } => {

@@ -1,4 +1,4 @@
-//! The leader's part of looking up and cancelling messages (ADR 0117).
+//! Looks up the status of messages, and cancels them, at the leader of their partition (ADR 0117).
 
 use std::time::Duration;
 
@@ -19,11 +19,13 @@ use crate::platform::error::ApiError;
 use crate::platform::limits::REQUEST_TIME_MAX;
 use crate::platform::partition::Partition;
 
-/// A waiting caller looks at most this often, however busy the partition is, and at least this often.
+/// The shortest time between two checks of a message for whose end a caller waits, however busy the partition is.
 const WAIT_PAUSE_MIN: Duration = Duration::from_millis(20);
+/// The longest wait for a new log entry between two of these checks.
 const WAIT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Describes a message to the leader. `matches`: the subscription's filter does.
+/// Describes a message for a status request to its leader. `matches` says whether the subscription's filter matches the
+/// message.
 pub(crate) fn described(offset: Offset, record: &Record, matches: bool) -> Message {
     let DeliveryOptions { priority, deliver_at_ms, expire_at_ms } = record.options;
     let key_hash = KeyHash::of(&record.ordering_key).map(|hash| hash.0);
@@ -51,12 +53,13 @@ struct Lookup<'a> {
     group: &'a RaftGroup,
     partition: &'a Partition,
     subscription: &'a SubscriptionInfo,
-    /// Each message with its position. `None`: it was removed meanwhile.
+    /// Each message with its position in its priority lane. The position is `None` if the message has been removed.
     messages: Vec<(Message, Option<Position>)>,
 }
 
 impl Dispatch {
-    /// Returns the status of each message. Repeating it is safe.
+    /// Returns the status of each message in the request. If the request says so, its first message is first cancelled,
+    /// or its end is awaited. Repeating the call is safe.
     pub(crate) async fn statuses(
         &self,
         (group, partition): (&RaftGroup, &Partition),
@@ -79,7 +82,8 @@ impl Dispatch {
         }
         let mut inspections = lookup.inspect().await?;
         if request.cancel {
-            // A message that its subscriber hasn't returned is running, even if the report of its start is missing.
+            // The cancel has recalled the message. If its subscriber hasn't returned it, it is running, even if the
+            // report of its start hasn't arrived.
             inspections.iter_mut().for_each(|inspection| inspection.is_prefetched = false);
         }
 
@@ -109,7 +113,8 @@ impl Lookup<'_> {
             return Ok(Some(Position { lane, place }));
         }
 
-        // A known place can't show that the message was removed, so an end is always confirmed by a read.
+        // The caller may know the message's place in its lane from an earlier answer. That place doesn't show whether
+        // the message has been removed since, so the lane is read whenever the message seems to have ended.
         let known = message.place_due_ms.map(|due_ms| Position { lane, place: LanePosition { due_ms, ..place } });
         if known.is_some() && !has_ended(&self.status(&(*message, known), Inspection::default())) {
             return Ok(known);
@@ -128,7 +133,8 @@ impl Lookup<'_> {
         inspected.await.ok_or_else(|| self.no_leader())
     }
 
-    /// Joins the replicated state with what the dispatcher has said before. An uncommitted end counts as running.
+    /// Computes a message's status from the replicated state and from `inspection`, which the caller has got from the
+    /// dispatcher beforehand. A message whose end isn't committed yet counts as running.
     fn status(&self, (message, position): &(Message, Option<Position>), inspection: Inspection) -> v1::MessageStatus {
         let id = self.subscription.id;
         let start = self.subscription.start_of(self.partition.id.index);
@@ -141,6 +147,7 @@ impl Lookup<'_> {
             Fate::Ended(end) => return self.ended(message, end),
             Fate::Unknown => return unknown(UnknownReason::NotRecorded),
         };
+
         let now_ms = self.dispatch.cluster.env.wall_clock_ms();
         // A prefetched message can still start until its subscriber has returned it, so it hasn't ended yet.
         let has_expired = (1..=now_ms).contains(&message.expire_at_ms) && !inspection.is_prefetched;
@@ -150,6 +157,7 @@ impl Lookup<'_> {
         let is_ending =
             inspection.failed_attempts > attempts || (inspection.is_settled && is_taken && !inspection.is_expiring);
         let at = |state, due_ms| v1::MessageStatus { next_time: Some(convert::timestamp(due_ms)), ..of(state) };
+
         if (inspection.in_flight.is_some() && !inspection.is_prefetched) || is_ending {
             v1::MessageStatus { attempts: attempts.saturating_add(1), last_error, ..of(State::Running) }
         } else if !is_taken {
@@ -185,7 +193,8 @@ impl Lookup<'_> {
         }
     }
 
-    /// Whether a settled message may have been skipped, although the record doesn't say so yet.
+    /// Whether a message that looks acknowledged may really have been skipped. The subscription's record of how its
+    /// messages ended can lag behind a change of its filter.
     fn is_end_unknown(&self, message: &Message) -> bool {
         let map = self.dispatch.cluster.map.current();
         if map.writable_level() < ENDS_LEVEL {
@@ -196,7 +205,8 @@ impl Lookup<'_> {
         self.group.look(|machine| machine.has_missed_end(self.subscription.id, filter, offset)) != Some(false)
     }
 
-    /// Whether an earlier filter may have skipped a message. At feature level 5, only a queue records that.
+    /// Whether an earlier filter of the subscription may have skipped a message. At feature level 5, only a queue
+    /// records which messages were skipped.
     fn may_be_filtered(&self, message: &Message) -> bool {
         let updated_ms = self.dispatch.cluster.map.current().subscription_updated_ms(self.subscription);
         let has_filtered = |machine: &PartitionMachine| {
@@ -221,7 +231,8 @@ impl Lookup<'_> {
         if self.first_has_ended().await? {
             return Ok(());
         }
-        // The calling node has seen the feature level. Otherwise this one would refuse to propose the settlement.
+        // The calling node has checked that the cluster has this feature level. This node may not know yet, and would
+        // then refuse to propose the settlement.
         self.dispatch.cluster.router.groups().raise_level(quorate_model::level::OUTCOMES_LEVEL);
         let (answer, answered) = oneshot::channel();
         if self.group.look(|machine| machine.has_room_for_cancellations()).ok_or_else(|| self.no_leader())? {

@@ -25,12 +25,14 @@ impl BeforeTransfer for Dispatch {
             let (transfer, is_new) = self.begin_transfer(&group, |dispatch, subscription, action, ids, deadline| {
                 Box::pin(settle_at_leaders(dispatch, subscription, action, ids, deadline))
             });
+
             let mut sent = BTreeMap::new();
             if is_new {
                 transfer.end_actors().await;
                 let leases = transfer.take_leases().collect();
                 let request = TransferLeasesRequest { group_id: group.id().get(), term: transfer.term, leases };
-                // Another replica takes over if the successor stops or is slow.
+                // The other replicas get the leases too, because one of them becomes the leader if the successor stops
+                // or is slow.
                 let map = self.cluster.map.current();
                 let nodes = map.group(group.id()).into_iter().flat_map(|it| &it.replicas).map(|it| it.node);
                 for node in nodes.filter(|node| ![successor, self.cluster.node].contains(node)) {
@@ -43,11 +45,14 @@ impl BeforeTransfer for Dispatch {
                 }
                 send(self, successor, request).await;
             } else {
-                // Two candidates would split the vote, and the leases count only in the next term.
+                // Another transfer of this partition is in progress, so wait for it. A second candidate would split the
+                // vote and cost a term, and the leases are valid only in the very next term.
                 let mut leadership = group.watch_leadership();
                 let moved = leadership.wait_for(|now| !now.is_self || now.term != transfer.term);
                 let _ = timeout(SETTLEMENT_TIMEOUT, moved).await.map(drop);
             }
+
+            // The transfer lasts as long as this closure. Its future ends once the leases have been sent to `node`.
             Box::new(move |node| {
                 let _lasts_as_long = &transfer;
                 let sent = sent.get(&node).cloned();
@@ -63,7 +68,7 @@ async fn send(dispatch: Arc<Dispatch>, node: NodeId, request: TransferLeasesRequ
     let Some(mut client) = client.filter(|_| !request.leases.is_empty()) else { return };
     let sending = async {
         let mut sent = client.transfer_leases(request.clone()).await;
-        // The connection may be one from before that node's restart.
+        // The first call may have used a connection from before the other node's restart.
         if sent.is_err() {
             sent = client.transfer_leases(request.clone()).await;
         }

@@ -17,7 +17,7 @@ use crate::platform::error::ApiError;
 /// Marks a secret whose key is in base64, as in Standard Webhooks.
 const SECRET_PREFIX: &str = "whsec_";
 
-/// Parses a circuit breaker. The model checks its limits.
+/// Parses the settings of a circuit breaker. The model checks their ranges later.
 pub(crate) fn breaker(wire: v1::CircuitBreaker) -> Result<BreakerPolicy, ApiError> {
     let interval = |interval| duration_ms(interval, "circuit_breaker.probe_interval", 0..=u64::MAX);
     let interval_ms = wire.probe_interval.map(interval).transpose()?;
@@ -33,7 +33,8 @@ pub(crate) fn wire_breaker(policy: BreakerPolicy) -> v1::CircuitBreaker {
     }
 }
 
-/// Parses a push destination. The model checks its limits, and the session its URL.
+/// Parses a push destination. The model checks the ranges of its values later, and the `Session` checks that its URL is
+/// allowed.
 pub(crate) fn push(wire: v1::PushConfig) -> Result<Push, ApiError> {
     let format = match v1::PushFormat::try_from(wire.format) {
         Ok(v1::PushFormat::Unspecified | v1::PushFormat::Wrapped) => PushFormat::Wrapped,
@@ -53,7 +54,7 @@ pub(crate) fn push(wire: v1::PushConfig) -> Result<Push, ApiError> {
     Ok(Push { url: wire.url, format, max_concurrency: wire.max_concurrency.unwrap_or(PUSH_CONCURRENCY_DEFAULT), key })
 }
 
-/// The bytes that sign requests; `None` if the secret is malformed.
+/// The HMAC key with which push requests are signed; `None` if the secret is malformed.
 pub(crate) fn hmac_key(SigningKey(secret): &SigningKey) -> Option<Vec<u8>> {
     match secret.strip_prefix(SECRET_PREFIX) {
         Some(encoded) => STANDARD_NO_PAD.decode(encoded.trim_end_matches('=')).ok(),
@@ -97,7 +98,7 @@ pub(crate) fn wire_consumer(identity: &ConsumerIdentity) -> v1::Consumer {
     }
 }
 
-/// Reads the consumer that another node has attached.
+/// Converts the description of a consumer that is connected to another node.
 pub(crate) fn consumer(wire: v1::Consumer) -> Arc<ConsumerIdentity> {
     let kind = match wire.kind() {
         v1::ConsumerKind::Unspecified => ConsumerKind::Unknown,

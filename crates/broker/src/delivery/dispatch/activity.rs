@@ -1,4 +1,5 @@
-//! The consumers of a subscription in one partition, and their last error. The actor records them for the status.
+//! The consumers of a subscription in one partition, and the last error that any of them has reported. The dispatch
+//! actor records them, and a request for the subscription's status reads them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use crate::platform::limits::{PULLER_REMEMBERED_MS, PULLERS_MAX};
 /// How a consumer receives messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ConsumerKind {
-    /// Its node runs an older version, which doesn't report the kind.
+    /// The consumer's node runs an older version, which doesn't report the kind.
     #[default]
     Unknown,
     Stream,
@@ -26,13 +27,13 @@ pub(crate) struct ConsumerIdentity {
     pub(crate) kind: ConsumerKind,
     /// The name that the client gave, if any.
     pub(crate) name: String,
-    /// Empty: anonymous, or the broker itself.
+    /// The name of the authenticated caller. It is empty for an anonymous client, and for the broker itself.
     pub(crate) caller: String,
     /// The client's IP address.
     pub(crate) address: String,
     /// The node that the client is connected to.
     pub(crate) node: u64,
-    /// Whether it fetches for a share group. Such a consumer is always connected to the partition's leader.
+    /// Whether the consumer is a member of a share group. A member is always connected to the partition's leader.
     pub(crate) is_share_member: bool,
 }
 
@@ -41,17 +42,17 @@ pub(crate) struct ConsumerIdentity {
 pub(crate) struct Connected {
     pub(super) id: ConsumerId,
     pub(crate) identity: Arc<ConsumerIdentity>,
-    /// When it first attached.
+    /// When the consumer first attached, in ms since 1970.
     pub(crate) since_ms: u64,
     pub(crate) figures: ConsumerFigures,
 }
 
-/// Shared by an actor and its handles.
+/// The consumers of one dispatch actor. Clones share the data: the actor writes it, and its handles read it.
 #[derive(Clone, Default)]
-pub(super) struct ConsumerStats(Arc<Mutex<Recorded>>);
+pub(super) struct ConsumerStats(Arc<Mutex<KnownConsumers>>);
 
 #[derive(Default)]
-struct Recorded {
+struct KnownConsumers {
     sessions: BTreeMap<SessionId, Connected>,
     /// Each worker that pulls, and the time of its last pull. A pull's session lasts only for its request.
     pullers: BTreeMap<Arc<ConsumerIdentity>, (Connected, u64)>,
@@ -60,14 +61,15 @@ struct Recorded {
 }
 
 impl ConsumerIdentity {
-    /// A worker of the broker itself.
+    /// The identity of a consumer that the broker runs itself, such as the worker of a route or of a push subscription.
     pub(crate) fn of_broker(kind: ConsumerKind, node: quorate_model::NodeId) -> Arc<Self> {
         Arc::new(Self { kind, node: node.get(), ..Self::default() })
     }
 }
 
 impl ConsumerStats {
-    /// Returns the session's consumer; `None` if there are too many workers that pull.
+    /// Records a new session, and returns the id of its consumer. All pulls with the same identity count as one
+    /// consumer. Returns `None` for a new worker that pulls if [`PULLERS_MAX`] are known already.
     pub(super) fn joined(
         &self,
         session: SessionId,
@@ -90,7 +92,7 @@ impl ConsumerStats {
         Some(id)
     }
 
-    /// Returns the consumer that has ended with the session.
+    /// Removes a session, and returns the id of its consumer. Returns `None` for a pull, whose consumer stays listed.
     pub(super) fn left(&self, session: SessionId) -> Option<ConsumerId> {
         self.0.lock().sessions.remove(&session).map(|it| it.id)
     }
@@ -112,7 +114,7 @@ impl ConsumerStats {
         }
     }
 
-    /// The consumers, the unhealthy ones first, and the error text of the last nack that had one.
+    /// Returns the consumers, with the unhealthy ones first, and the error text of the last nack that had a text.
     pub(super) fn report(&self, now_ms: u64) -> (Vec<Connected>, String) {
         let recorded = self.0.lock();
         let pullers = recorded.pullers.values().filter(|(_, last_ms)| is_recent(*last_ms, now_ms)).map(|(it, _)| it);
@@ -134,18 +136,18 @@ mod tests {
     #[test]
     fn a_pulling_worker_counts_once_until_a_minute_after_its_last_pull() {
         let of = |kind| Arc::new(ConsumerIdentity { kind, ..ConsumerIdentity::default() });
-        let activity = ConsumerStats::default();
-        activity.joined(SessionId(1), &of(ConsumerKind::Stream), 5);
+        let consumer_stats = ConsumerStats::default();
+        consumer_stats.joined(SessionId(1), &of(ConsumerKind::Stream), 5);
         for (session, now_ms) in [(SessionId(2), 10), (SessionId(3), 1_000)] {
-            assert_eq!(activity.joined(session, &of(ConsumerKind::Pull), now_ms), Some(ConsumerId(2)));
-            assert_eq!(activity.left(session), None);
+            assert_eq!(consumer_stats.joined(session, &of(ConsumerKind::Pull), now_ms), Some(ConsumerId(2)));
+            assert_eq!(consumer_stats.left(session), None);
         }
         let listed =
-            |now_ms| Vec::from_iter(activity.report(now_ms).0.iter().map(|it| (it.identity.kind, it.since_ms)));
+            |now_ms| Vec::from_iter(consumer_stats.report(now_ms).0.iter().map(|it| (it.identity.kind, it.since_ms)));
         assert_eq!(listed(60_999), [(ConsumerKind::Stream, 5), (ConsumerKind::Pull, 10)]);
         assert_eq!(listed(61_000), [(ConsumerKind::Stream, 5)]);
-        assert_eq!(activity.forget_pullers(61_000), [ConsumerId(2)]);
-        assert_eq!(activity.left(SessionId(1)), Some(ConsumerId(1)));
+        assert_eq!(consumer_stats.forget_pullers(61_000), [ConsumerId(2)]);
+        assert_eq!(consumer_stats.left(SessionId(1)), Some(ConsumerId(1)));
         assert_eq!(listed(61_000), []);
     }
 }

@@ -68,9 +68,9 @@ pub(super) struct Actor {
     pub(super) subscription: SubscriptionId,
     /// The subscription's start offset, used if it has no state in this partition yet.
     pub(super) start: Offset,
-    pub(super) orders: mpsc::Receiver<DispatchCommand>,
+    pub(super) commands: mpsc::Receiver<DispatchCommand>,
     pub(super) gauges: watch::Sender<Gauges>,
-    pub(super) activity: ConsumerStats,
+    pub(super) consumer_stats: ConsumerStats,
     pub(super) cluster: Arc<Cluster>,
     pub(super) actor_lock: ActorLock,
     pub(super) permits: Permits,
@@ -124,7 +124,10 @@ impl Actor {
 
 /// The state of a running dispatch actor.
 struct DispatchLoop {
-    /// Set while the actor waits at the scanner. It and the loan end before the guard lets the next actor begin.
+    /// Set while the partition's scanner watches the log on this actor's behalf.
+    ///
+    /// This field and `loan` must stand before `settlement_guard`. Fields are dropped in order, and both must have
+    /// ended before the guard lets the subscription's next actor begin.
     waiting: Option<WaitRegistration>,
     loan: Loan,
     settlement_guard: SettlementGuard,
@@ -133,10 +136,11 @@ struct DispatchLoop {
     subscription: SubscriptionId,
     /// This leader's term. Leases from other terms are invalid, unless they were transferred.
     term: u64,
+    /// The subscription's generation. A seek raises it, which makes the ack ids of earlier deliveries invalid.
     generation: u32,
     /// The partition's seek count at the last check.
     seeks: u64,
-    /// The partition's count of redriven messages that the dispatcher knows of.
+    /// The partition's count of redriven messages when they were last passed to the dispatcher.
     redrives: u64,
     dispatcher: Dispatcher,
     records: Records,
@@ -145,12 +149,13 @@ struct DispatchLoop {
     /// The redriven messages of a route to which its condition hasn't been applied yet.
     unchecked_redrives: Vec<Position>,
     sessions: sessions::Sessions,
-    /// Remote sessions with an outstanding request for credit.
+    /// The sessions at other nodes that have been asked for credit, and haven't granted any yet.
     asked: BTreeSet<SessionId>,
-    /// Messages in flight after the last delivery, for sessions that get [`Event::InFlight`].
+    /// For each session that gets `Event::InFlight`, its number of messages in flight at the last check.
     in_flight: BTreeMap<SessionId, u64>,
-    orders: mpsc::Receiver<DispatchCommand>,
+    commands: mpsc::Receiver<DispatchCommand>,
     gauges: watch::Sender<Gauges>,
+    /// The acks, nacks and extensions that wait for the dispatcher's answer.
     waiters: BTreeMap<WaiterId, PendingAck>,
     /// The cancellations that wait for their commit.
     cancellers: BTreeMap<WaiterId, oneshot::Sender<bool>>,
@@ -161,23 +166,23 @@ struct DispatchLoop {
     map: watch::Receiver<Arc<ClusterMap>>,
     metrics: Arc<Metrics>,
     latencies: Latencies,
-    activity: ConsumerStats,
+    consumer_stats: ConsumerStats,
     /// The settlement that is being proposed.
     proposed: Option<BoxFuture<'static, Result<Reply, End>>>,
-    gathering: AckBatching,
+    ack_batching: AckBatching,
     cluster: Arc<Cluster>,
     /// When delayed messages are due.
     delays: Delays,
-    /// The dead letter that is being published.
+    /// The work in progress on the outbox of dead letters, such as publishing the oldest letter.
     letter: Option<BoxFuture<'static, Result<(), End>>>,
     /// The number of the last dead letter that this leader has tried to publish.
     last_letter: Option<u32>,
     /// When to check for the next dead letter.
     letters_at: Option<Instant>,
-    /// The deadline for settling skipped messages.
+    /// When to settle the skipped messages, if no settlement of an ack has included them by then.
     settle_all_at: Option<Instant>,
     log_start: Offset,
-    /// Reads of higher-priority lanes since the last delivery.
+    /// For how many iterations in a row delivery has been put off to read higher-priority lanes first.
     higher_reads: usize,
     /// The partition's deletion count at the last check.
     deletions: u64,
@@ -185,8 +190,9 @@ struct DispatchLoop {
     is_stopped: bool,
     /// When to try a delivery again for which the node had no memory.
     memory_retry_at: Option<Instant>,
-    /// When to read ahead, and when to deliver, after a failure of the tier.
+    /// When to read ahead again, after a read from the tier has failed.
     read_retry_at: Option<Instant>,
+    /// When to try again to deliver messages that couldn't be read from the tier.
     delivery_retry_at: Option<Instant>,
     /// Whether the last step delivered nothing, because a session had no memory.
     lacks_memory: bool,
@@ -194,20 +200,22 @@ struct DispatchLoop {
     /// When to publish the figures of the consumers.
     figures_at: Option<Instant>,
     siblings: Arc<Siblings>,
-    /// The subscriptions of the partition at the last check.
+    /// The number of subscriptions in the partition at the last check.
     subscriptions: usize,
-    /// The version of the map whose settings the actor has.
+    /// The version of the cluster map from which the actor has last taken the subscription's settings.
     map_version: u64,
     stored_leases: StoredLeases,
     /// Set when the actor ends and leaves its leases to the next leader.
     has_kept_leases: Arc<AtomicBool>,
-    /// The transfer of leadership that waits for the actor's end.
+    /// Set while a transfer of leadership waits for this actor to end. The actor sends its command queue through it.
     transfer: Option<oneshot::Sender<Queue>>,
 }
 
 impl DispatchLoop {
     async fn open(actor: Actor) -> Result<Self, End> {
-        let Actor { group, partition, subscription, start, orders, gauges, activity, cluster, actor_lock, .. } = actor;
+        let Actor {
+            group, partition, subscription, start, commands, gauges, consumer_stats, cluster, actor_lock, ..
+        } = actor;
         let mut permits = actor.permits;
         let siblings = actor.siblings;
         let env = Arc::clone(&cluster.env);
@@ -223,7 +231,8 @@ impl DispatchLoop {
             return Err(End::Deleted);
         }
         // Apply all earlier settlements before delivering: those of earlier leaders, and those that an earlier actor
-        // left uncommitted. Only a later log entry proves that; a read barrier doesn't.
+        // left uncommitted. Only the commit of a later log entry proves that they are applied. A read barrier doesn't
+        // wait for uncommitted entries.
         propose(group.clone(), cluster.router.begin_subscription(&cluster.map.current(), subscription, start)).await?;
         // Wait for the clocks of other nodes: a clock that runs ahead would release delayed messages early. After the
         // timeout, use the local clock.
@@ -238,7 +247,8 @@ impl DispatchLoop {
         }
         let map_version = map.borrow().version;
         let info = map.borrow().subscription_by_id(subscription).cloned().ok_or(End::Deleted)?;
-        // Read before the state, so that a concurrent seek is seen twice rather than missed.
+        // The count of seeks is read before the subscription's state, so that a concurrent seek is seen twice rather
+        // than missed.
         let seeks = progress.borrow().seeks;
         let (state, redrives) = seeks::state(&group, subscription)?;
         let log_start = progress.borrow().log_start;
@@ -268,7 +278,7 @@ impl DispatchLoop {
             seeks,
             redrives,
             latencies: metrics.deliveries.latencies(info.name.as_str()),
-            activity,
+            consumer_stats,
             dispatcher,
             records,
             filtering,
@@ -280,7 +290,7 @@ impl DispatchLoop {
             sessions: sessions::Sessions::default(),
             asked: BTreeSet::new(),
             in_flight: BTreeMap::new(),
-            orders,
+            commands,
             gauges,
             waiters: BTreeMap::new(),
             cancellers: BTreeMap::new(),
@@ -297,7 +307,7 @@ impl DispatchLoop {
             map,
             metrics,
             proposed: None,
-            gathering: AckBatching::new(info.ordered),
+            ack_batching: AckBatching::new(info.ordered),
             delays: Delays::default(),
             cluster,
             letter: None,
@@ -356,8 +366,8 @@ impl DispatchLoop {
         let due_at = self.dispatcher.next_due_ms(now_ms).map(|due_ms| self.clock.at(due_ms));
         // No timer while a dead letter is in flight: its result sets the next one.
         let letters_at = self.letters_at.filter(|_| self.letter.is_none());
-        // Likewise, no timer while a settlement is in flight.
-        let settle_at = self.gathering.until().or(self.settle_all_at).filter(|_| self.proposed.is_none());
+        // No timer while a settlement is in flight either: its reply wakes the actor.
+        let settle_at = self.ack_batching.until().or(self.settle_all_at).filter(|_| self.proposed.is_none());
         let wake_at = due_at
             .into_iter()
             .chain(settle_at)
@@ -380,7 +390,7 @@ impl DispatchLoop {
             _ = self.map.changed() => self.follow_map()?,
             reply = finished(&mut self.proposed) => {
                 self.proposed = None;
-                self.gathering.committed(Instant::now());
+                self.ack_batching.committed(Instant::now());
                 match reply? {
                     Reply::Subscription(Err(SubscriptionRejected::Moved { .. })) => self.reset()?,
                     reply => {
@@ -397,9 +407,9 @@ impl DispatchLoop {
                 self.letter = None;
                 self.letters_at = Some(self.letter_sent(sent)?);
             }
-            command = self.orders.recv() => {
-                let orders = with_queued(command.ok_or(End::Unneeded)?, &mut self.orders);
-                orders.into_iter().for_each(|command| self.handle_command(command));
+            command = self.commands.recv() => {
+                let commands = with_queued(command.ok_or(End::Unneeded)?, &mut self.commands);
+                commands.into_iter().for_each(|command| self.handle_command(command));
             }
             () = std::future::ready(()), if more => {}
             () = self.cluster.draining.cancelled() => {}
@@ -428,6 +438,7 @@ impl DispatchLoop {
         if now.is_self && now.term == self.term { Ok(()) } else { Err(End::NotLeading) }
     }
 
+    /// Takes the subscription's settings from a new cluster map.
     fn follow_map(&mut self) -> Result<(), End> {
         let map = Arc::clone(&self.map.borrow_and_update());
         self.map_version = map.version;
@@ -448,8 +459,9 @@ impl DispatchLoop {
         Ok(())
     }
 
-    /// Updates the dispatcher from the replicated state: its part of the partition's limits, and the number of pending
-    /// dead letters. Only that state can count these, as retention may remove one before it commits.
+    /// Updates the dispatcher from the replicated state: the subscription's part of the partition's limits, and the
+    /// number of unsent dead letters. The dispatcher can't count the dead letters itself, because retention may remove
+    /// a message before the settlement that makes it a dead letter commits.
     fn follow_state(&mut self) {
         let state = self.group.look(|machine| {
             let all = machine.subscriptions();
@@ -464,7 +476,8 @@ impl DispatchLoop {
 }
 
 fn rules(info: &SubscriptionInfo, map: &ClusterMap) -> DeliverySettings {
-    // A deleted dead-letter topic can't be consumed, so messages stay here until the policy names another.
+    // Nobody can consume a deleted dead-letter topic. So the attempts are unlimited, and messages stay in the
+    // subscription, until the policy names another topic.
     let dead_letter = info.dead_letter.as_ref().filter(|policy| !map.catalog.is_retired(policy.topic));
     DeliverySettings {
         ack_deadline_ms: info.ack_deadline_ms,
@@ -483,9 +496,9 @@ async fn finished<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {
 }
 
 /// Collects `first` and the commands queued behind it, up to the limit for one iteration.
-fn with_queued<T>(first: T, orders: &mut mpsc::Receiver<T>) -> Vec<T> {
+fn with_queued<T>(first: T, commands: &mut mpsc::Receiver<T>) -> Vec<T> {
     std::iter::once(first)
-        .chain(std::iter::from_fn(|| orders.try_recv().ok()))
+        .chain(std::iter::from_fn(|| commands.try_recv().ok()))
         .take(DISPATCH_COMMANDS_AT_ONCE)
         .collect()
 }
@@ -496,9 +509,9 @@ mod tests {
 
     #[test]
     fn commands_beyond_the_limit_of_one_iteration_stay_queued() {
-        let (sender, mut orders) = mpsc::channel(2 * DISPATCH_COMMANDS_AT_ONCE);
+        let (sender, mut commands) = mpsc::channel(2 * DISPATCH_COMMANDS_AT_ONCE);
         (1..=DISPATCH_COMMANDS_AT_ONCE).for_each(|command| sender.try_send(command).expect("there is room"));
-        assert_eq!(with_queued(0, &mut orders), Vec::from_iter(0..DISPATCH_COMMANDS_AT_ONCE));
-        assert_eq!(orders.try_recv(), Ok(DISPATCH_COMMANDS_AT_ONCE));
+        assert_eq!(with_queued(0, &mut commands), Vec::from_iter(0..DISPATCH_COMMANDS_AT_ONCE));
+        assert_eq!(commands.try_recv(), Ok(DISPATCH_COMMANDS_AT_ONCE));
     }
 }

@@ -38,6 +38,7 @@ pub(super) struct Evaluations {
 
 /// One filter, evaluated for the messages of a partition that a subscription hasn't settled.
 struct Evaluation {
+    /// The filter's source text, by which a change of the filter is noticed.
     text: String,
     filter: Filter,
     /// The generations of the subscription and of the log. A seek can unsettle messages, and a rewrite removes some.
@@ -60,8 +61,11 @@ impl Evaluations {
         Self { all: Mutex::default(), read_permits: Arc::new(Semaphore::new(EVALUATIONS_AT_ONCE)), draining, runtime }
     }
 
-    /// Evaluates a filter for a backlog, and for the offsets `in_lanes`. After `until` the work continues in the
-    /// background, and messages not yet evaluated count as backlog. Returns whether there are none.
+    /// Evaluates a subscription's filter for its backlog, and for the offsets `in_lanes`, which cover its messages with
+    /// a priority or a delay. Returns whether all of these messages have been evaluated. After `until` the work
+    /// continues in the background, and the remaining messages count as backlog.
+    ///
+    /// `is_needed` says which of the other cached evaluations are worth keeping.
     pub(super) async fn apply(
         &self,
         (group, partition): (&RaftGroup, Partition),
@@ -103,8 +107,8 @@ impl Evaluations {
         (through.start <= all.start || backlog.tried.contains(&all.start)) && through.end >= all.end
     }
 
-    /// Returns a filter's evaluation and the most messages that it may cover; `None` if this node can't compile the
-    /// filter.
+    /// Returns a filter's cached evaluation, or starts one at the offset `first`. Also returns the most messages that
+    /// it may cover, which is an equal part of the node's limit. `None` if this node can't compile the filter.
     fn of(
         &self,
         key: (GroupId, SubscriptionId),
@@ -169,7 +173,8 @@ impl EvaluationTask {
         let mut settled_from = None;
         for range in &self.ranges {
             let Some(evaluation) = self.evaluation.upgrade().filter(|_| left > 0) else { return };
-            // One old unsettled message must not keep the results for all later ones.
+            // Drop the results for the settled messages between the previous range and this one. Otherwise one old
+            // unsettled message would keep the results for all later messages in memory.
             let settled_from = settled_from.replace(range.end).unwrap_or(range.start);
             evaluation.found().matching.remove_range(settled_from.get()..range.start.get());
             drop(evaluation);
@@ -211,22 +216,23 @@ impl EvaluationTask {
         }
         let mut found = evaluation.found();
         found.matching.extend(matching);
-        // The rest of the log may be a gap.
+        // Skip offsets whose records were removed. If only such offsets follow, no later read would get past them.
         found.through.end = self.group.first_present(upto);
         Ok(upto > from)
     }
 }
 
-/// A subscription's unsettled messages in one partition that match its filter, or that it wasn't evaluated for yet.
+/// A subscription's unsettled messages in one partition, without those that its filter is known not to match.
 pub(super) struct Backlog {
-    /// The unsettled offsets of the log's own lane that can be delivered: stable, and neither deleted nor aborted.
+    /// The unsettled offsets of the log's own lane (`Lane::LOG`) that can be delivered: they are before the stable
+    /// offset, and neither deleted nor aborted.
     ranges: Vec<Range<Offset>>,
     /// Messages that were delivered before. They are redelivered even if the filter no longer matches them.
     tried: BTreeSet<Offset>,
     generation: (u32, u64),
     /// Set if `ranges` may include offsets whose records a rewrite has removed.
     rewritten: Option<RaftGroup>,
-    /// `None`: every message matches.
+    /// The results of the filter. Without them, every message counts.
     evaluation: Option<Arc<Evaluation>>,
 }
 
@@ -253,7 +259,8 @@ impl Backlog {
         ranges.map(|it| self.count(&(it.start.max(offsets.start)..it.end.min(offsets.end)))).sum()
     }
 
-    /// Counts in-flight messages as backlog, even if the filter has changed since their delivery.
+    /// Raises the count of a filtered backlog to at least the number of messages in flight. Those are backlog even if
+    /// the filter has changed since their delivery, and no longer matches them.
     pub(super) fn or_in_flight(&self, counted: u64, in_flight: u64) -> u64 {
         if self.evaluation.is_some() { counted.max(in_flight) } else { counted }
     }
@@ -278,6 +285,7 @@ impl Backlog {
         all - known_count + matching.range_cardinality(known.start.get()..known.end.get()) + tried
     }
 
+    /// The first offset in `range` whose message counts as backlog.
     fn first(&self, range: &Range<Offset>) -> Option<Offset> {
         let present = |offset| self.rewritten.as_ref().map_or(offset, |group| group.first_present(offset));
         let range = &Some(present(range.start)..range.end).filter(|range| !range.is_empty())?;
@@ -299,7 +307,7 @@ pub(super) fn length(offsets: &Range<Offset>) -> u64 {
     offsets.end.checked_since(offsets.start).unwrap_or_default()
 }
 
-/// Those of the sorted ranges that end after `offset`.
+/// Returns the tail of the sorted `ranges` that begins with the first range that ends after `offset`.
 fn from_offset(ranges: &[Range<Offset>], offset: Offset) -> &[Range<Offset>] {
     &ranges[ranges.partition_point(|range| range.end <= offset)..]
 }

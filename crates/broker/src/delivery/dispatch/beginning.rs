@@ -1,4 +1,5 @@
-//! Begins a queue's subscription that names no start, once the leader knows which jobs are unhandled (ADR 0119).
+//! Creates the state of a queue's new subscription that names no start position. It starts with the jobs that no
+//! consumer has handled, so the partition's leader must first know which those are (ADR 0119).
 
 use quorate_consensus::RaftGroup;
 use quorate_model::{ClusterMap, PartitionCommand, SubscriptionId};
@@ -9,8 +10,8 @@ use crate::platform::limits::SETTLEMENT_TIMEOUT;
 use crate::routing::cluster::Cluster;
 use crate::routing::router::LEADER_POLL;
 
-/// The command that begins a subscription with the unhandled jobs; `None` if the subscription has begun or names a
-/// start. `Err`: the map or the partition's cleanup must catch up first.
+/// Returns the command that begins a subscription with the unhandled jobs, or `None` if the subscription has begun or
+/// names a start. Returns `Err` if the caller must try again, because the cluster map or the partition's cleanup lags.
 fn next_step(
     cluster: &Cluster,
     map: &ClusterMap,
@@ -21,7 +22,8 @@ fn next_step(
         return Ok(None);
     }
     let info = map.subscription_by_id(id).ok_or(())?;
-    // A job that the new subscription acknowledges must not count as one that its deleted predecessor has abandoned.
+    // The cleanup must first mark the unfinished jobs of deleted subscriptions as abandoned. If it did so later, it
+    // would also mark jobs that the new subscription has acknowledged by then.
     if group.look(|machine| machine.abandoning(map).next().is_some()) == Some(true) {
         return Err(());
     }

@@ -11,7 +11,7 @@ use crate::platform::limits::DISPATCH_RECENT_BYTES;
 
 /// The memory of a cached batch apart from its records.
 const ENTRY_BYTES: usize = 256;
-/// A partition keeps [`DISPATCH_RECENT_BYTES`] for each of up to this many readers.
+/// A partition may cache [`DISPATCH_RECENT_BYTES`] for each of its readers. Readers beyond this number add nothing.
 const READERS_COUNTED_MAX: usize = 16;
 
 /// A partition, and whether its Kafka records have their append time as their publish time.
@@ -23,12 +23,12 @@ pub(super) struct Batch {
     pub(super) records: Vec<Record>,
     /// The decoded size.
     pub(super) bytes: usize,
-    /// The largest memory that one of its messages takes besides its data.
+    /// The most memory that any one of the batch's messages takes besides its data.
     pub(super) overhead: usize,
     pub(super) is_kafka: bool,
 }
 
-/// The cache. Beyond its limit it evicts the oldest batches, but never the newest.
+/// The cache of all partitions. Beyond its limit it evicts the oldest batches, but never the newest.
 #[derive(Clone)]
 pub(crate) struct DecodedBatches(Arc<Mutex<State>>);
 
@@ -36,23 +36,23 @@ pub(crate) struct DecodedBatches(Arc<Mutex<State>>);
 struct State {
     limit: usize,
     bytes: usize,
-    partitions: BTreeMap<Key, Cached>,
-    /// The partition of each batch, by the number of its insertion.
+    partitions: BTreeMap<Key, PartitionBatches>,
+    /// The partition of each batch, in the order of insertion. The key is the value of `inserted` at that time.
     order: BTreeMap<u64, Key>,
     inserted: u64,
 }
 
 #[derive(Default)]
-struct Cached {
+struct PartitionBatches {
     readers: usize,
     bytes: usize,
-    /// By base offset.
+    /// The partition's batches, by their base offsets.
     batches: BTreeMap<Offset, Arc<Batch>>,
-    /// The number of insertion and the base offset of each batch, the oldest first.
+    /// Each batch's key in [`State::order`], and its base offset. The oldest batch comes first.
     order: VecDeque<(u64, Offset)>,
 }
 
-/// One reader's access to a partition's batches. They are dropped with its last reader.
+/// One reader's access to a partition's batches. The batches are dropped together with the partition's last reader.
 pub(super) struct Cache {
     all: DecodedBatches,
     key: Key,
@@ -103,7 +103,8 @@ impl State {
         Some(batch)
     }
 
-    /// The partition that must give up a batch, if any.
+    /// The partition from which a batch must be evicted after an insertion into `grown`. That is `grown` if it exceeds
+    /// its own limit, or the partition with the oldest batch if the whole cache exceeds the node's limit.
     fn next_to_evict(&self, grown: Key) -> Option<Key> {
         let cached = self.partitions.get(&grown)?;
         if cached.bytes > cached.readers.min(READERS_COUNTED_MAX) * DISPATCH_RECENT_BYTES && cached.order.len() > 1 {
@@ -125,7 +126,8 @@ impl Cache {
         (offset < batch.end()).then(|| Arc::clone(batch))
     }
 
-    /// Adjacent batches from the start of `offsets` on, up to the one that reaches `bytes_max`.
+    /// The cached batches from the start of `offsets` on, without a gap. The list ends with the batch at which their
+    /// total size reaches `bytes_max`.
     pub(super) fn adjacent(&self, offsets: Range<Offset>, bytes_max: usize) -> Vec<Arc<Batch>> {
         let mut batches = Vec::new();
         let mut next = offsets.start;
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_readers_of_a_partition_share_its_batches_and_a_limit() {
+    fn the_readers_of_a_partition_share_its_cached_batches_and_its_size_limit() {
         let all = DecodedBatches::new(usize::MAX);
         let [first, second] = [(); 2].map(|()| all.of(GroupId::new(1), false));
         [0, 2, 4, 6, 10].into_iter().for_each(|base| first.insert(&batch(base, 1_000_000)));

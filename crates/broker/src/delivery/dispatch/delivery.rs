@@ -12,7 +12,7 @@ pub struct Delivery {
     pub attempt: u32,
     /// The error that the consumer reported for the previous attempt, if any.
     pub last_error: String,
-    /// How it relates to earlier deliveries of its ordering key.
+    /// How the delivery relates to earlier deliveries with the same ordering key.
     pub key_order: KeyOrder,
     /// The message.
     pub record: Record,

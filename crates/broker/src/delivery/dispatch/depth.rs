@@ -1,7 +1,9 @@
 //! Counts the unsettled messages that have a priority or a delay (ADR 0084).
 //!
-//! The log's own lane holds such a message as unsettled until an actor has read past it. So the count also finds how
-//! many of the log's unsettled offsets belong to other lanes.
+//! Each priority, with or without a delay, has a lane: an index with one row for each of its messages. All other
+//! messages form the log's own lane, which has no index. That lane holds every offset as unsettled until an actor has
+//! read past it, even the offset of another lane's message. So the count also finds how many offsets would be counted
+//! twice.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,7 +19,7 @@ use super::backlog::{Backlog, length};
 use super::lane_blocks::{Block, LaneBlocks, Rows};
 use crate::platform::limits::DEPTH_ROWS_AT_ONCE;
 
-/// A read counts as at least this many rows, which limits the number of reads.
+/// A read uses up at least this many rows of a count's budget, which limits the number of reads.
 const READ_COST_MIN: usize = 100;
 
 /// The unsettled messages of all lanes but the log's own.
@@ -27,13 +29,13 @@ pub(super) struct Depth {
     pub(super) ready: BTreeMap<u8, u64>,
     /// Messages whose `deliver_at` is in the future, by priority.
     pub(super) waiting: BTreeMap<u8, u64>,
-    /// The messages of these lanes, settled or not, that the log's own lane holds as unsettled.
+    /// How many messages of these lanes, settled or not, the log's own lane still holds as unsettled.
     pub(super) also_in_log: u64,
     /// The first due message of each lane.
     pub(super) first_due: BTreeMap<Lane, LanePosition>,
     /// The lowest offset of a due message.
     pub(super) lowest_due: Option<Offset>,
-    /// The message with the lowest offset that isn't due.
+    /// Among the messages that aren't due yet, the one with the lowest offset.
     pub(super) lowest_waiting: Option<LanePosition>,
     /// The message that is due last.
     pub(super) last_waiting: Option<LanePosition>,
@@ -44,9 +46,9 @@ pub(super) struct Depth {
 
 /// The parts of the replicated state that are needed to count a backlog.
 pub(super) struct DepthCounter {
-    /// The offsets that count.
+    /// The offsets from the subscription's start, or from the log start if that is later, to the stable offset.
     log: Range<Offset>,
-    /// The messages among them that the subscription skips.
+    /// The offsets within `log` that the subscription skips.
     skipped: Arc<OffsetFilter>,
     lanes: Vec<CountedLane>,
     released_ms: u64,
@@ -56,23 +58,24 @@ pub(super) struct DepthCounter {
 struct CountedLane {
     lane: Lane,
     settled: Settled,
-    /// From the log start to after the lane's last message.
+    /// The offsets from the log start up to and including the lane's last message.
     offsets: Range<Offset>,
-    /// The positions from the first unsettled one on.
+    /// The lane's positions, from its first unsettled one to its end.
     unsettled: Range<LanePosition>,
-    /// The position before which the log's own lane holds no row as unsettled.
+    /// The messages before this position are all settled in the log's own lane, so they can't be counted twice.
     in_log_from: LanePosition,
 }
 
 /// One count in progress.
-struct Count<'a> {
+struct RunningCount<'a> {
     counter: &'a DepthCounter,
     group: &'a RaftGroup,
     blocks: &'a LaneBlocks,
     backlog: &'a Backlog,
     /// The number of rows that may still be read.
     rows: usize,
-    /// So many of them are kept for rows that have no block.
+    /// The part of `rows` that is kept for ranges without a cached block. Once only this part is left, a block is
+    /// counted from its summary, even if that gives an estimate.
     reserved: usize,
     depth: Depth,
 }
@@ -102,19 +105,21 @@ impl DepthCounter {
         Self { log, skipped, lanes, released_ms: machine.lanes().released_ms(), now_ms }
     }
 
-    /// The lowest offset that counts.
+    /// The lowest offset that can belong to the subscription's backlog.
     pub(super) fn first_offset(&self) -> Offset {
         self.log.start
     }
 
-    /// Counts with about `rows` index rows, and one more read for each lane. A later count continues from the blocks
-    /// that this one stores.
+    /// Counts the messages, and reads about `rows` index rows for that, plus one more read for each lane. It stores a
+    /// summary of what it has read in `blocks`, so that a later count gets further.
     pub(super) async fn count(&self, group: &RaftGroup, blocks: &LaneBlocks, backlog: &Backlog, rows: usize) -> Depth {
         let term = group.leadership().term;
-        let mut count = Count { counter: self, group, blocks, backlog, rows, reserved: 0, depth: Depth::default() };
+        let mut count =
+            RunningCount { counter: self, group, blocks, backlog, rows, reserved: 0, depth: Depth::default() };
         for lane in &self.lanes {
             count.rows += DEPTH_ROWS_AT_ONCE;
-            // Rows without a block come first. Otherwise, the last rows still need a read.
+            // If the last count missed rows of this lane, the whole budget goes to ranges without a block. Otherwise
+            // one read is reserved, because the lane's last rows never have a block.
             let key = (group.id(), term, lane.lane);
             count.reserved = if blocks.incomplete().remove(&key) { count.rows } else { DEPTH_ROWS_AT_ONCE };
             blocks.expire(key, &lane.offsets, (count.rows - count.reserved) / DEPTH_ROWS_AT_ONCE * 3 / 4);
@@ -127,8 +132,8 @@ impl DepthCounter {
     }
 }
 
-impl Count<'_> {
-    /// Counts a range of a lane. `if_missed` is the accuracy of the lane's own count without some of the rows.
+impl RunningCount<'_> {
+    /// Counts a range of a lane. If some of its rows can't be read, the count's accuracy is lowered by `if_missed`.
     async fn scan(&mut self, lane: &CountedLane, places: Range<LanePosition>, if_missed: Accuracy) {
         let key = (self.group.id(), self.group.leadership().term, lane.lane);
         let mut from = places.start;
@@ -137,6 +142,8 @@ impl Count<'_> {
             if from >= places.end {
                 return;
             }
+
+            // Use the summary of a cached block, if one covers the next rows.
             let (block, next_block) = self.blocks.at(key, from);
             let to = block.map(|it| it.end).or(next_block).map_or(places.end, |end| end.min(places.end));
             let if_missed = if_missed.with(Accuracy { may_be_more: false, may_be_less: lane.in_log_from < to });
@@ -148,6 +155,8 @@ impl Count<'_> {
                 from = to;
                 continue;
             }
+
+            // Otherwise read the rows, and cache their summary if they fill a block.
             let Some(places) = self.read(lane.lane, from..to).await else {
                 self.blocks.incomplete().insert(key);
                 self.lower_accuracy(if_missed);
@@ -169,16 +178,19 @@ impl Count<'_> {
         }
     }
 
-    /// `None` if no read is left, or it fails. The Raft group logs and handles a failure.
+    /// Reads the first rows in `places`. Returns `None` if the budget is used up, or the read fails. The Raft group
+    /// logs and handles such a failure.
     async fn read(&mut self, lane: Lane, places: Range<LanePosition>) -> Option<Vec<LanePosition>> {
         self.rows = self.rows.checked_sub(DEPTH_ROWS_AT_ONCE)?;
         let rows = self.group.places(lane, places, DEPTH_ROWS_AT_ONCE).await.ok()?;
-        // Late rows split blocks. If each small block cost a full read, a small backlog would remain an estimate.
+        // Refund the part of the budget that this read didn't use. Rows that are inserted later split blocks into small
+        // ones. If each of those cost a full read, even a small backlog would never be counted exactly.
         self.rows += DEPTH_ROWS_AT_ONCE - rows.len().clamp(READ_COST_MIN, DEPTH_ROWS_AT_ONCE);
         Some(rows.into_iter().map(|(place, _)| place).collect())
     }
 
-    /// Counts rows by their summary. Returns false if that would be an estimate, and none is wanted.
+    /// Adds rows to the count from their summary alone. If that would be inexact and `may_estimate` is false, it adds
+    /// nothing and returns false.
     fn add(&mut self, lane: &CountedLane, rows: &Rows, may_estimate: bool) -> bool {
         let offsets = rows.offsets();
         let log = &self.counter.log;
@@ -191,7 +203,8 @@ impl Count<'_> {
         let wanted: u64 = kept.iter().map(|range| self.backlog.count(range)).sum();
         let is_due = |place: LanePosition| place.due_ms <= self.counter.now_ms.max(self.counter.released_ms);
 
-        // A part of the offsets gives the number of rows only if each offset has one. It doesn't give the first row.
+        // If only some of the offsets count, the summary gives the exact number of rows only if every offset in its
+        // range has a row. Even then it doesn't say which row is the first that counts, so that must be known already.
         let is_dense = rows.count == span;
         let are_alike = gap == Some(rows.first..rows.last.next())
             && is_due(rows.first) == is_due(rows.last)
@@ -202,6 +215,7 @@ impl Count<'_> {
             }
             self.lower_accuracy(Accuracy::ESTIMATE);
         }
+
         let depth = &mut self.depth;
         let share = |part: u64| rows.count.saturating_mul(part) / span;
         depth.also_in_log += share(in_log);

@@ -24,19 +24,21 @@ pub(super) struct Filtering {
     text: String,
     rule: Rule,
     failures: Failures,
-    read: Read,
-    /// Whether an evaluation of this filter has been costly.
+    read: FilteredRead,
+    /// Whether any evaluation of this filter has cost [`COSTLY`] or more.
     is_costly: bool,
 }
 
-/// A filter that one task may evaluate together with many others.
+/// A filter that has never been costly, so that the partition's scanner may evaluate it in one task with the filters of
+/// many other subscriptions.
 pub(super) struct CheapFilter {
     filter: Arc<Filter>,
     skipped: IntCounter,
 }
 
 impl CheapFilter {
-    /// Whether the filter is false for a message. After a costly evaluation it says no, so that its actor takes over.
+    /// Whether the filter is false for a message. Returns false if the evaluation fails or is costly, so that the
+    /// scanner wakes the subscription's actor, which evaluates the filter itself.
     pub(super) async fn rejects(&self, partition: &Partition, offset: Offset, record: &Record) -> bool {
         matches!(self.filter.evaluate_with_cost(partition, offset, record).await, (Ok(false), ..COSTLY))
     }
@@ -46,11 +48,12 @@ impl CheapFilter {
     }
 }
 
-/// The state of the current read.
+/// The results of the filter between [`Filtering::begin_read`] and [`Filtering::end_read`].
 #[derive(Default)]
-struct Read {
+struct FilteredRead {
     excluded: Vec<(LanePosition, Exclusion)>,
-    /// How many more failed messages may become dead letters; `None`: they are skipped.
+    /// How many more messages for which the filter fails may become dead letters. With `None`, they are skipped
+    /// instead.
     dead_letter_capacity: Option<usize>,
     /// The first failed message beyond that capacity. The read ends there, until dead letters are published.
     stopped_at: Option<LanePosition>,
@@ -76,7 +79,7 @@ impl Filtering {
         let subscription = info.name.to_string();
         let text = String::new();
         let failures = Failures::default();
-        let read = Read::default();
+        let read = FilteredRead::default();
         let mut filtering =
             Self { subscription, partition, metrics, text, rule: Rule::All, failures, read, is_costly: false };
         filtering.follow(info);
@@ -124,7 +127,7 @@ impl Filtering {
         matches!(self.rule, Rule::All)
     }
 
-    /// The filter, unless it has been costly.
+    /// The filter for the scanner; `None` if there is no usable filter, or it has been costly.
     pub(super) fn cheap(&self) -> Option<CheapFilter> {
         let Rule::Some(filter, counters) = &self.rule else { return None };
         (!self.is_costly).then(|| CheapFilter { filter: Arc::clone(filter), skipped: counters.skipped.clone() })
@@ -140,14 +143,16 @@ impl Filtering {
         }
     }
 
-    /// Starts a read in which this many failed messages may become dead letters; `None`: they are skipped.
+    /// Starts a read. At most `dead_letter_capacity` messages for which the filter fails become dead letters in it.
+    /// With `None`, such messages are skipped instead.
     pub(super) fn begin_read(&mut self, dead_letter_capacity: Option<usize>) {
-        self.read = Read { dead_letter_capacity, ..Read::default() };
+        self.read = FilteredRead { dead_letter_capacity, ..FilteredRead::default() };
     }
 
-    /// Ends a read that reached `end`. Returns how far it is valid, and the messages that the filter excluded.
+    /// Ends a read that reached `end`. Returns the position up to which the read counts, and the messages that the
+    /// filter excluded. That position is before `end` if a failed message found no room for its dead letter.
     pub(super) fn end_read(&mut self, end: LanePosition) -> (LanePosition, Vec<(LanePosition, Exclusion)>) {
-        let Read { excluded, stopped_at, .. } = std::mem::take(&mut self.read);
+        let FilteredRead { excluded, stopped_at, .. } = std::mem::take(&mut self.read);
         (stopped_at.unwrap_or(end), excluded)
     }
 
@@ -157,6 +162,7 @@ impl Filtering {
         if self.read.stopped_at.is_some() {
             return false;
         }
+
         let (result, cost) = filter.evaluate_with_cost(&self.partition, place.offset, record).await;
         self.is_costly |= cost >= COSTLY;
         let exclusion = match result {
@@ -182,6 +188,7 @@ impl Filtering {
                 }
             }
         };
+
         self.read.excluded.push((place, exclusion));
         false
     }

@@ -1,4 +1,5 @@
-//! Asks a dispatcher for what the replicated state doesn't know about messages (ADR 0117).
+//! Asks a dispatcher for the facts about messages that aren't replicated, such as whether they are in flight
+//! (ADR 0117).
 
 use quorate_consensus::RaftGroup;
 use quorate_model::SubscriptionInfo;
@@ -10,7 +11,8 @@ use super::{Dispatch, DispatchCommand};
 use crate::platform::partition::Partition;
 
 impl Dispatch {
-    /// Starts a dispatcher only if it has transferred leases to continue. `None`: the leadership is ending.
+    /// Returns what the subscription's dispatcher knows about each position. If none runs, one is started only if the
+    /// previous leader has transferred leases to it. Returns `None` if this node is giving up the leadership.
     pub(crate) async fn inspect(
         &self,
         group: &RaftGroup,
@@ -19,7 +21,7 @@ impl Dispatch {
         positions: Vec<Position>,
     ) -> Option<Vec<Inspection>> {
         let has_leases = self.leases.has(group.id(), group.leadership().term, subscription.id);
-        let running = self.existing(group.id(), subscription.id).filter(|handle| !handle.orders.is_closed());
+        let running = self.existing(group.id(), subscription.id).filter(|handle| !handle.commands.is_closed());
         let Some(handle) = running.or_else(|| has_leases.then(|| self.of(group, partition, subscription))) else {
             // A transfer or a shutdown has taken the leases from the dispatcher.
             let is_leaving = self.transfer_of(group.id()).is_some() || self.cluster.accepting().is_err();

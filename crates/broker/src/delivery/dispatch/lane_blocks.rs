@@ -1,4 +1,5 @@
-//! [`LaneBlocks`]: summaries of the rows of priority lanes, so that a large backlog isn't read again for each count.
+//! [`LaneBlocks`]: cached summaries of the index rows of messages with a priority or a delay, so that a large backlog
+//! isn't read again for each count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -7,7 +8,7 @@ use parking_lot::{Mutex, MutexGuard};
 use quorate_model::partition::subscription::{Lane, LanePosition};
 use quorate_model::{GroupId, Offset};
 
-/// Most blocks on a node. A block takes about 150 bytes for 1,000 messages.
+/// The most blocks that a node caches. A block takes about 150 bytes, and summarises up to 1,000 messages.
 const BLOCKS_MAX: usize = 100_000;
 
 /// A lane of a partition, and the term in which this node leads it.
@@ -24,12 +25,13 @@ pub(super) struct Rows {
     highest: Offset,
 }
 
-/// All rows of a range of positions.
+/// The summary of all rows in a range of a lane's positions. The start of the range is the block's key in the cache.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Block {
     pub(super) rows: Rows,
     pub(super) end: LanePosition,
-    /// If the range wasn't released, so that it can get more rows: the lane's end offset when it was read.
+    /// Set if the range can still get more rows, because its messages aren't all released: the lane's end offset when
+    /// the rows were read.
     pub(super) open_at: Option<Offset>,
 }
 
@@ -37,7 +39,7 @@ pub(super) struct Block {
 pub(crate) struct LaneBlocks {
     /// The blocks of each lane, by the start of their range.
     blocks: Mutex<BTreeMap<LaneKey, BTreeMap<LanePosition, Block>>>,
-    /// The lanes whose last count has missed rows.
+    /// The lanes whose last count couldn't read all rows.
     incomplete: Mutex<BTreeSet<LaneKey>>,
 }
 
@@ -52,14 +54,14 @@ impl Rows {
         })
     }
 
-    /// The range in which their offsets lie.
+    /// The smallest range that contains the offsets of all these rows.
     pub(super) fn offsets(&self) -> Range<Offset> {
         self.lowest.offset..self.highest.next()
     }
 }
 
 impl Block {
-    /// Whether the block may lack rows.
+    /// Whether messages that were appended after the block was read may belong in its range.
     pub(super) fn is_outdated(&self, lane_end: Offset) -> bool {
         self.open_at.is_some_and(|then| then < lane_end)
     }
@@ -73,7 +75,7 @@ impl LaneBlocks {
         (blocks.get(&start).copied(), blocks.range(start.next()..).next().map(|(start, _)| *start))
     }
 
-    /// Stores a block, unless it overlaps another.
+    /// Stores a block, unless it overlaps another, or the node has [`BLOCKS_MAX`] blocks.
     pub(super) fn insert(&self, lane: LaneKey, start: LanePosition, block: Block) {
         let mut all = self.lock();
         let has_room = all.values().map(BTreeMap::len).sum::<usize>() < BLOCKS_MAX;
@@ -83,7 +85,8 @@ impl LaneBlocks {
         }
     }
 
-    /// Drops the blocks that retention has removed, and the `most` that have been outdated the longest.
+    /// Drops the blocks whose messages retention has removed. Also drops up to `most` outdated blocks, the oldest
+    /// first, so that their rows are read again.
     pub(super) fn expire(&self, lane: LaneKey, offsets: &Range<Offset>, most: usize) {
         let mut all = self.lock();
         let Some(blocks) = all.get_mut(&lane) else { return };

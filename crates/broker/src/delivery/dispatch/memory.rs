@@ -1,5 +1,5 @@
-//! Limits the memory of deliveries between a dispatch actor and their consumer's connection. Credit can't: the client
-//! chooses it, and it counts neither keys nor attributes.
+//! Limits the memory of the deliveries that a dispatch actor has made, and that their consumer's connection hasn't
+//! taken yet. Credit isn't enough for that: the client chooses its size, and it counts neither keys nor attributes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,21 +8,22 @@ use super::{CreditWindow, Delivery};
 use crate::platform::limits::{QUEUED_DELIVERY_BYTES_MAX, QUEUED_DELIVERY_BYTES_MIN};
 use crate::platform::memory::{MemoryPool, Reservation};
 
-/// The queued deliveries of one session. Clones share the count.
+/// Counts the memory of one session's queued deliveries, both against its `own` limit and against the node's. Clones
+/// share the counts.
 #[derive(Clone)]
 pub(crate) struct SessionMemory {
     node: MemoryPool,
     own: MemoryPool,
-    /// Whether a delivery waits for the next release.
+    /// Whether a delivery waits until the session releases some memory.
     is_awaited: Arc<AtomicBool>,
-    /// Its watchers are woken by that release.
+    /// The session's credit window. The release of awaited memory wakes its watchers, as new credit would.
     window: CreditWindow,
 }
 
-/// What an actor may deliver to a session in one step.
+/// The memory that an actor may use for its deliveries to one session in one step.
 pub(super) struct Budget {
     left: usize,
-    /// Whether the next message may be larger than that.
+    /// Whether the step's first message may be larger than `left`.
     may_exceed: bool,
     pub(super) used: usize,
     pub(super) is_exhausted: bool,
@@ -32,7 +33,7 @@ pub(super) struct Budget {
 #[derive(Clone, Default)]
 pub struct DeliveryMemory(Option<Arc<Reserved>>);
 
-/// The bytes of one step's deliveries to one session.
+/// The reserved memory of one step's deliveries to one session. Dropping it releases the memory.
 pub(super) struct Reserved {
     session: SessionMemory,
     parts: [Reservation; 2],
@@ -47,16 +48,19 @@ impl SessionMemory {
         let own = self.own.used();
         let node_free = self.node.free();
         let left = self.own.free().min(node_free).max(QUEUED_DELIVERY_BYTES_MIN.saturating_sub(own));
-        // Waiting for an empty queue would let other partitions keep a large message out for ever.
+        // One message may exceed the limits while any memory is free. If a large message had to wait for an empty
+        // queue, the deliveries of other partitions could keep it out for ever.
         Budget { left, may_exceed: self.own.free() > 0 && node_free > 0, used: 0, is_exhausted: false }
     }
 
-    /// Whether more deliveries may be requested from another node. If not, a release wakes the window's watchers.
+    /// Whether the session has memory for more deliveries from another node. If not, the next release of its memory
+    /// wakes the watchers of its credit window.
     pub(crate) fn has_room(&self) -> bool {
         self.budget().left > 0 || !self.await_release() || self.budget().left > 0
     }
 
-    /// Has the next release wake the window's watchers. Returns false if the session holds nothing to release.
+    /// Makes the next release of the session's memory wake the watchers of its credit window. Returns false if the
+    /// session holds no memory, so that no release will come.
     pub(super) fn await_release(&self) -> bool {
         self.is_awaited.store(true, Ordering::SeqCst);
         self.own.used() > 0
@@ -88,7 +92,8 @@ impl Reserved {
         self.parts.iter_mut().for_each(|part| _ = part.resize(bytes));
     }
 
-    /// Replaces the estimate by the size of the deliveries, which hold the reservation from now on.
+    /// Sets the reservation to the real size of the deliveries, and moves it into them. It is released when the last of
+    /// them is dropped.
     pub(super) fn attach(mut self, deliveries: &mut [Delivery]) {
         let bytes = |it: &Delivery| size_of::<Delivery>() + it.record.data.len() + it.record.overhead_bytes();
         self.resize(deliveries.iter().map(bytes).sum());
@@ -107,7 +112,8 @@ impl Drop for Reserved {
 }
 
 impl DeliveryMemory {
-    /// The reservations of deliveries, to keep while these are converted and queued.
+    /// Returns the reservations of deliveries. A front end keeps them after it has converted the deliveries, until the
+    /// connection has taken the response.
     #[must_use]
     pub fn of(deliveries: &[Delivery]) -> Vec<Self> {
         let address = |delivery: &Delivery| delivery.memory.0.as_ref().map(Arc::as_ptr);
@@ -147,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_message_does_not_wait_for_an_empty_queue() {
+    fn a_large_message_is_delivered_although_its_session_has_other_deliveries_queued() {
         let session = session(&MemoryPool::new(64 << 20));
         let _of_another_partition = session.reserve(QUEUED_DELIVERY_BYTES_MAX - 1);
         let mut budget = session.budget();

@@ -19,7 +19,7 @@ use crate::routing::cluster::Cluster;
 const LABELS: [&str; 3] = ["topic", "subscription", "partition"];
 
 /// One subscription in one partition.
-struct Pair {
+struct LedSubscription {
     group: RaftGroup,
     partition: PartitionId,
     topic: String,
@@ -32,7 +32,7 @@ pub(crate) async fn render(dispatch: &Dispatch) -> String {
     let until = Instant::now() + STATUS_TIMEOUT;
     let status: Vec<_> = stream::iter(pairs)
         .map(|pair| async move {
-            let Pair { group, partition, topic, subscription } = pair;
+            let LedSubscription { group, partition, topic, subscription } = pair;
             let start = subscription.start_of(partition.index);
             let status = dispatch.status_until(&group, partition, subscription.id, start, until).await;
             ([topic, subscription.name.to_string(), partition.index.to_string()], status)
@@ -44,7 +44,7 @@ pub(crate) async fn render(dispatch: &Dispatch) -> String {
 }
 
 /// Lists the subscriptions of the partitions led here, up to the series limit. Also returns how many were omitted.
-fn pairs(cluster: &Cluster) -> (Vec<Pair>, usize) {
+fn pairs(cluster: &Cluster) -> (Vec<LedSubscription>, usize) {
     let map = cluster.map.current();
     let mut pairs = Vec::new();
     for group in cluster.router.groups().list().into_iter().filter(|group| group.leadership().is_self) {
@@ -54,23 +54,24 @@ fn pairs(cluster: &Cluster) -> (Vec<Pair>, usize) {
             let group = group.clone();
             let topic = topic.name.to_string();
             let subscription = Arc::clone(subscription);
-            pairs.push(Pair { group, partition, topic, subscription });
+            pairs.push(LedSubscription { group, partition, topic, subscription });
         }
     }
     let omitted = pairs.len().saturating_sub(METRIC_SUBSCRIPTIONS_MAX);
     if omitted > 0 {
-        // Alerts need those that have had a backlog.
+        // Prefer the subscriptions that have had a backlog lately, because alerts need their series.
         pairs.sort_by_cached_key(|it| !cluster.forecasts.subscriptions.contains(&(it.group.id(), it.subscription.id)));
         pairs.truncate(METRIC_SUBSCRIPTIONS_MAX);
     }
     (pairs, omitted)
 }
 
-/// The number of pairs that have no series.
+/// The number of pairs of subscription and partition that have no series, because they exceed the limit.
 pub(crate) fn omitted(cluster: &Cluster) -> usize {
     pairs(cluster).1
 }
 
+/// A metric's name without its prefix, its help text, and the function that reads its value.
 type MetricSpec = (&'static str, &'static str, fn(&PartitionStatus) -> u64);
 
 const GAUGES: [MetricSpec; 12] = [
@@ -110,6 +111,7 @@ fn scheduled(status: &PartitionStatus) -> u64 {
 fn text(all: &[([String; 3], PartitionStatus)], omitted: usize) -> Result<String, prometheus::Error> {
     let registry = Registry::new();
     let make = MetricFactory { registry: &registry };
+
     for (name, help, number) in GAUGES {
         let gauges = make.gauges(&format!("subscription_{name}"), help, &LABELS)?;
         for (labels, status) in all {
@@ -122,6 +124,7 @@ fn text(all: &[([String; 3], PartitionStatus)], omitted: usize) -> Result<String
             counters.with_label_values(labels).inc_by(number(status));
         }
     }
+
     let help = "How long the oldest due message has waited; 0 if there is none, NaN if unknown.";
     let ages = make.float_gauges("subscription_oldest_unacknowledged_seconds", help, &LABELS)?;
     let forecasts = BacklogGauges::new(&make, "subscription", &LABELS)?;
@@ -138,6 +141,7 @@ fn text(all: &[([String; 3], PartitionStatus)], omitted: usize) -> Result<String
             attempts.with_label_values(&[topic, subscription, partition, &limit]).set(gauge_value(*messages));
         }
     }
+
     let help = "Pairs of subscription and partition led here that have no series, because there are too many.";
     make.gauge("subscriptions_omitted", help)?.set(gauge_value(omitted));
     encode(&registry)

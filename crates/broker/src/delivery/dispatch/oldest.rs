@@ -13,19 +13,23 @@ use super::depth::Depth;
 use crate::platform::limits::{DISPATCH_READ_BYTES, OLDEST_CACHE_MAX};
 use crate::routing::batch_parts::records;
 
-/// The reads of the log in one search. The next search continues there.
+/// The most reads of the log in one search. The next search continues where this one has stopped.
 const READS_MAX: usize = 16;
 
-/// How far a backlog has no message of the log's own lane.
-pub(super) struct Searched {
-    /// The partition's count of seeks, and the subscription's filter. Both can add earlier messages.
+/// The progress of the search for a backlog's first message that has neither a priority nor a delay.
+pub(super) struct SearchProgress {
+    /// The partition's count of seeks, and the subscription's filter. If either changes, the search starts again,
+    /// because the backlog may then have earlier messages.
     valid_for: (u64, String),
+    /// The backlog has no such message before this offset.
     upto: Offset,
+    /// Whether the message at `upto` is such a message.
     is_found: bool,
 }
 
 impl Dispatch {
-    /// The first message of a backlog that has neither a priority nor a delay. `Err`: the search hasn't finished.
+    /// Finds the first message of a backlog that has neither a priority nor a delay. Returns `Err` if a read fails, or
+    /// the search needs more than [`READS_MAX`] reads.
     pub(super) async fn first_in_log_lane(
         &self,
         group: &RaftGroup,
@@ -55,12 +59,13 @@ impl Dispatch {
             if searched.len() >= OLDEST_CACHE_MAX {
                 searched.clear();
             }
-            searched.insert(key, Searched { valid_for: valid_for.clone(), upto, is_found });
+            searched.insert(key, SearchProgress { valid_for: valid_for.clone(), upto, is_found });
         }
         Err(())
     }
 
-    /// Describes a backlog of `due` messages; `None` if one of the oldest can't be read.
+    /// Samples a backlog of `due` messages for its forecast: its age, and how near retention is to removing a message.
+    /// Returns `None` if one of its oldest messages can't be read.
     pub(super) async fn sample(
         &self,
         group: &RaftGroup,
@@ -77,11 +82,14 @@ impl Dispatch {
             let since_ms = cluster.message_times.of(group, first.offset).await?.waiting_since_ms.max(first.due_ms);
             sample.age = sample.age.max(Some(Duration::from_millis(now_ms.saturating_sub(since_ms))));
         }
+
         if let Some(lowest) = depth.lowest_due.into_iter().chain(first_in_log_lane).min() {
             let times = cluster.message_times.of(group, lowest).await?;
             sample.position = lowest.get();
             sample.retention_used = cluster.retention_used(group, lowest, times);
         }
+
+        // Among the messages that aren't due yet, prefer one that retention removes before its due time.
         let mut at_risk = depth.lowest_waiting;
         let kept_ms = cluster.retention_of(group.id()).and_then(|it| it.age_ms);
         let waiting: Vec<_> = depth.lowest_waiting.into_iter().chain(depth.last_waiting).collect();

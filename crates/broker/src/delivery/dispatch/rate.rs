@@ -1,5 +1,6 @@
-//! The rate limit of a subscription. One node schedules its permits, and each partition's leader asks that node for a
-//! few at a time. So partitions without ready messages use none of the limit (ADR 0083).
+//! The rate limit of a subscription. Each delivery needs a permit. One node spaces out the subscription's permits over
+//! time, and each partition's leader asks that node for a few at a time. So partitions without ready messages use none
+//! of the limit (ADR 0083).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,16 +15,18 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::routing::cluster::Cluster;
 use crate::routing::permits::PermitRequest;
 
-/// A request asks for at most the permits of this fraction of a second.
+/// One request asks for at most a second's permits divided by this number.
 const REQUESTS_PER_SECOND: u64 = 10;
-/// The unused permits of this time are kept, which covers the time between two requests.
+/// A permit may be used this long before its scheduled time, so that the time between two requests doesn't lower the
+/// rate.
 const BURST: Duration = Duration::from_millis(100);
-/// How long a permit is valid. Otherwise the partitions would collect a burst while their consumers are busy.
+/// How long a permit is valid. Without an expiry, the partitions would save permits while their consumers are busy, and
+/// then deliver in a burst.
 const LIFETIME: Duration = Duration::from_secs(1);
 /// Timeout of a request to the scheduling node.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
-/// For each subscription, its limit and the time until which all permits are given out.
+/// For each subscription id, its limit per second, and the time up to which its permits have been given out.
 #[derive(Clone, Default)]
 pub(crate) struct Schedules(Arc<Mutex<BTreeMap<u64, (u64, Instant)>>>);
 
@@ -67,14 +70,15 @@ impl Permits {
         }
     }
 
-    /// How many messages may be delivered now. If none, requests permits for the `ready` ones.
+    /// How many messages may be delivered now. If that is 0, this requests permits for the `ready` messages.
     pub(super) fn available(&mut self, ready: usize) -> usize {
         let Some(per_second) = self.per_second else { return usize::MAX };
         if self.left > 0 && Instant::now() < self.expiry {
             return self.left;
         }
         if self.requested.is_none() {
-            // After unused permits, a single one is enough to learn when the consumers have credit again.
+            // If the last permits have expired unused, the consumers are busy. Ask for only one, so that permits that
+            // may expire again aren't taken from the other partitions.
             let wanted = if self.left > 0 { 1 } else { (ready as u64).min(per_second / REQUESTS_PER_SECOND).max(1) };
             let count = u32::try_from(wanted).unwrap_or(u32::MAX);
             let request = PermitRequest { subscription_id: self.subscription.get(), per_second, count };
@@ -97,7 +101,8 @@ impl Permits {
     }
 }
 
-/// Waits for permits from the first node that is up, counted from one that the subscription's id selects.
+/// Waits for permits, and returns their number. They come from the first node that is up in the list of all nodes,
+/// which is rotated by the subscription's id to spread the subscriptions over the nodes.
 async fn obtain(cluster: Arc<Cluster>, schedules: Schedules, request: PermitRequest) -> u32 {
     let mut nodes: Vec<_> = cluster.map.current().nodes.keys().copied().collect();
     let count = u32::try_from(nodes.len()).unwrap_or(u32::MAX).max(1);
@@ -107,7 +112,8 @@ async fn obtain(cluster: Arc<Cluster>, schedules: Schedules, request: PermitRequ
         Some(node) => {
             match timeout(TIMEOUT, cluster.take_permits(node, request)).await.ok().flatten() {
                 Some(wait) => wait,
-                // Without an answer, each node keeps to an equal share.
+                // Without an answer, this node schedules the permits itself, at the limit divided by the number of
+                // nodes.
                 None => schedules.reserve(PermitRequest { count: request.count.saturating_mul(count), ..request }),
             }
         }
@@ -123,7 +129,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn permits_are_spaced_by_the_limit_and_idle_time_saves_none() {
+    async fn permits_of_a_rate_limit_are_evenly_spaced_and_do_not_accumulate_while_idle() {
         let schedules = Schedules::default();
         let wait_ms =
             |per_second| schedules.reserve(PermitRequest { subscription_id: 1, per_second, count: 1 }).as_millis();

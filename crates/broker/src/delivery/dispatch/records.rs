@@ -28,9 +28,9 @@ pub(super) struct Records {
     partition: PartitionId,
     what: String,
     cache: Cache,
-    /// The end offset of the last read for individual messages.
+    /// Where the last read for individual messages has ended. A read that begins near it counts as sequential.
     piece_end: Offset,
-    /// The largest memory that a message has taken besides its data.
+    /// The most memory that any message read so far has taken besides its data.
     overhead: usize,
 }
 
@@ -40,12 +40,13 @@ const ADJACENT_OFFSETS: u64 = 64;
 const MISSING_AT_ONCE: usize = 16;
 /// The most concurrent log reads.
 const PIECES_AT_ONCE: usize = 4;
-/// The least memory that is estimated for a message besides its data. It limits a step to about 1,000 messages.
+/// The lowest estimate for a message's memory besides its data. It limits one step to about 1,000 deliveries.
 const OVERHEAD_MIN: usize = 8 << 10;
-/// The same if messages are known only from the index, and nothing says how large their attributes are.
+/// The lowest estimate for messages that are known only from their index rows, which don't say how large their
+/// attributes are.
 const OVERHEAD_UNREAD: usize = 32 << 10;
 
-/// A batch of a sequential read.
+/// A batch that [`Records::read`] has found: decoded in the cache, or still encoded in the log.
 pub(super) enum Read {
     Cached(Arc<Batch>),
     Stored(StoredBatch),
@@ -83,7 +84,7 @@ impl Records {
         Ok(stored.map_err(|error| ApiError::from_read(error, &self.what))?.into_iter().map(Read::Stored).collect())
     }
 
-    /// The records of a batch that was read.
+    /// Decodes and caches a batch from [`Records::read`], unless it came from the cache.
     pub(super) fn decoded(&mut self, read: Read) -> Result<Arc<Batch>, ApiError> {
         match read {
             Read::Cached(batch) => Ok(self.noted(batch)),
@@ -104,10 +105,12 @@ impl Records {
         if first_kept > from {
             return Ok((first_kept, Vec::new()));
         }
+
         let mut end = from;
         let mut candidates = Vec::new();
         let mut remaining = most;
         let mut decoded = 0;
+
         for read in self.read(from..stable).await? {
             if let Read::Stored(stored) = &read
                 && filtering.is_some()
@@ -135,7 +138,8 @@ impl Records {
     }
 
     /// Reads the next messages of a priority or delay lane within `range`. Returns the position after the last one
-    /// read, and the candidates for delivery. Skips offsets below `kept`, and stops at the first one beyond it.
+    /// read, and the candidates for delivery. It skips messages before the offsets `kept`, and stops at the first
+    /// message after them.
     pub(super) async fn candidates_of(
         &mut self,
         lane: Lane,
@@ -153,14 +157,17 @@ impl Records {
             None => places.last().map_or(range.end, |(place, _)| place.next()),
         };
         places.truncate(known.unwrap_or(places.len()));
+
         let asks = filtering.as_ref().is_some_and(|filtering| !filtering.wants_all());
         let is_skipped = |offset| offset < kept.start || (filtering.is_some() && self.group.is_deleted(offset));
         places.retain(|(place, _)| !is_skipped(place.offset));
-        // Index rows hold all that the dispatcher needs, unless the first release wrote them.
+        // Without a filter, the messages needn't be read, because the index rows hold all that the dispatcher needs.
+        // Only rows that Quorate's first release has written lack that data.
         if !asks && let Some(rows) = places.iter().map(|(_, row)| *row).collect::<Option<Vec<LaneRow>>>() {
             self.overhead = self.overhead.max(OVERHEAD_UNREAD);
             return Ok((end, rows.into_iter().map(|row| row.candidate).collect()));
         }
+
         let records = self.records_of(&places).await?;
         if let Some((first, _)) = places.get(records.len()) {
             end = *first;
@@ -240,6 +247,8 @@ impl Records {
                 }
             }
         }
+
+        // Messages without an index row are searched for in the log.
         let is_missing = |(place, row): &(LanePosition, Option<LaneRow>)| {
             let is_missing = row.is_none() && batch_with(&found, place.offset).is_none();
             is_missing.then_some(place.offset)
@@ -253,10 +262,11 @@ impl Records {
                 found.insert(stored.base_offset, batch);
             }
         }
+
         let first = wanted.iter().map_while(|(place, _)| Some((batch_with(&found, place.offset)?, place.offset)));
         let first: Vec<_> = first.collect();
         if !first.is_empty() {
-            // The next call reads the rest.
+            // The caller asks again for the remaining messages.
             return Ok(take_records(&first).map(Ok).collect());
         }
         let mut records = Vec::new();
@@ -328,7 +338,8 @@ impl Records {
 
     /// Returns a batch from the cache, or decodes and caches it.
     fn batch(&mut self, stored: &StoredBatch) -> Result<Arc<Batch>, ApiError> {
-        // A rewrite may have cut the cached batch since.
+        // The cached batch is used only if it has the same offsets, because a rewrite may have shortened the stored
+        // one.
         let is_equal = |it: &Arc<Batch>| (it.base, it.end()) == (stored.base_offset, stored.end_offset());
         if let Some(batch) = self.cache.get(stored.base_offset).filter(is_equal) {
             return Ok(self.noted(batch));
@@ -338,6 +349,7 @@ impl Records {
         Ok(self.noted(batch))
     }
 
+    /// Raises the estimate of a message's overhead to that of this batch, and returns the batch.
     fn noted(&mut self, batch: Arc<Batch>) -> Arc<Batch> {
         self.overhead = self.overhead.max(batch.overhead);
         batch
@@ -362,7 +374,7 @@ impl Records {
     }
 }
 
-/// The one of `batches` that has an offset.
+/// Finds the batch that contains `offset`. The map's keys are base offsets.
 fn batch_with(batches: &BTreeMap<Offset, Arc<Batch>>, offset: Offset) -> Option<&Batch> {
     batches.range(..=offset).next_back().map(|(_, batch)| &**batch).filter(|batch| offset < batch.end())
 }

@@ -1,4 +1,5 @@
-//! The leader's part of a redrive: finds the messages of dead letters, and proposes to deliver them again.
+//! Redrives dead letters at the leader of their source partition: finds their original messages, and proposes to
+//! deliver those again.
 
 use std::collections::BTreeSet;
 
@@ -17,27 +18,30 @@ use crate::platform::error::ApiError;
 use crate::platform::partition::Partition;
 use crate::routing::router::Routing;
 
-/// A dead letter, as the partition of its message sees it.
+/// The facts about a dead letter that the source partition needs to find the original message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Letter {
     /// Identifies the dead letter.
     pub(crate) id: u64,
     /// The offset of its message.
     pub(crate) offset: Offset,
-    /// See [`Letter::content_of`].
+    /// The hash of its content, from [`Letter::content_of`].
     pub(crate) content: u64,
 }
 
-/// The ids of dead letters, by outcome. Those in neither set didn't fit into the backlog.
+/// The ids of dead letters, by the outcome of their redrive. A letter is in neither set if the subscription had no room
+/// for another retry.
 #[derive(Debug, Default)]
 pub(crate) struct Redriven {
     pub(crate) redriven: BTreeSet<u64>,
-    /// The message is gone, has expired, is before the subscription's start, or still fails its route's condition.
+    /// The letters whose original message is gone, has expired, is before the subscription's start, or still fails its
+    /// route's condition.
     pub(crate) unavailable: BTreeSet<u64>,
 }
 
 impl Letter {
-    /// Hashes what a dead letter shares with its message. A topic of the same name may hold another at that offset.
+    /// Hashes the fields that a dead letter has in common with its original message. The offset alone isn't enough: if
+    /// the topic was deleted and created again, another message may be at that offset.
     pub(crate) fn content_of(record: &Record) -> u64 {
         xxh3_64_with_seed(&record.data, xxh3_64_with_seed(&record.ordering_key, record.timestamp_ms))
     }
@@ -63,12 +67,15 @@ impl Dispatch {
             (start.max(machine.log_start())..machine.next_offset(), skipped, all.len())
         });
         let (kept, skipped, subscriptions) = state.ok_or_else(|| ApiError::no_leader(&label))?;
+
         let mut records = Records::new(group.clone(), partition.id, label.clone(), (&self.decoded, false));
         let mut outcome = Redriven::default();
         let mut messages = Vec::new();
-        // A route's dead letter may be one for which its condition has failed. It would only fail again.
+        // A route makes a dead letter if its condition fails for a message. If the condition still fails, a redrive is
+        // useless.
         let is_route = self.cluster.map.current().routes.contains_key(&id);
         let condition = Filter::optional(if is_route { &subscription.filter } else { "" })?;
+
         for letter in letters {
             if !kept.contains(&letter.offset) || skipped.skips(letter.offset) || group.is_deleted(letter.offset) {
                 outcome.unavailable.insert(letter.id);
@@ -89,10 +96,12 @@ impl Dispatch {
                 None => _ = outcome.unavailable.insert(letter.id),
             }
         }
+
         if messages.is_empty() {
             return Ok(outcome);
         }
-        // The other half of the limit stays free for new messages.
+
+        // Redriven messages may use half of the limit on unsettled messages. The other half stays free for new ones.
         let retries_max = u32::try_from(DispatchLimits::among(subscriptions).unsettled / 2).unwrap_or(u32::MAX);
         let asked: BTreeSet<u64> = messages.iter().map(|message| message.letter).collect();
         let command = PartitionCommand::Redrive(Redrive { subscription: id, retries_max, messages }).encode();
@@ -101,6 +110,7 @@ impl Dispatch {
         if !matches!(reply, Reply::Subscription(Ok(_))) {
             return Err(ApiError::subscription_not_found(&subscription.name));
         }
+
         let taken = group.look(|machine| machine.subscriptions().redrives().letters(id)).unwrap_or_default();
         outcome.redriven.extend(&asked & &taken);
         Ok(outcome)

@@ -1,5 +1,6 @@
-//! Starts the actors that have work although no consumer has attached: dead letters that an earlier actor has left
-//! unsent, and transferred leases, whose expiry is a failed attempt.
+//! Starts the dispatch actors that have work although no consumer has attached. One kind of work is dead letters that
+//! an earlier actor has left unsent. The other is leases from the previous leader, whose expiry must be counted as a
+//! failed attempt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +24,8 @@ pub(crate) fn start(tasks: &Background, dispatch: &Arc<Dispatch>) {
 }
 
 impl Dispatch {
-    /// Starts the missing actors of a partition. An actor runs until the leadership ends, so a subscription whose
-    /// letters can't be published appends its first entry only once.
+    /// Starts the actors of a partition that have work and don't run yet. Each start appends a log entry. But an actor
+    /// runs until the leadership ends, so letters that can't be published don't cause an entry in every period.
     fn resume_actors(&self, group: &RaftGroup) {
         let leadership = group.leadership();
         // At a shutdown, the stored leases are on their way to the next leader.
@@ -39,7 +40,7 @@ impl Dispatch {
             return;
         }
 
-        // Until an import has finished, its source publishes the dead letters.
+        // While the topic is being imported, the cluster that it comes from publishes the dead letters.
         let led = LedPartition::of(&self.cluster, group).filter(|led| !led.map.is_importing(led.id.topic));
         let Some(led) = led else { return };
         let Ok(partition) = Partition::of(&led.topic, led.id.index) else { return };

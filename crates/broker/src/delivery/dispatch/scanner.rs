@@ -1,9 +1,10 @@
 //! [`Scanner`]: watches a partition's log for its idle actors, so that an entry wakes only those that it concerns
 //! (ADR 0092).
 //!
-//! An actor that has read everything *waits* here instead of watching the log. The scanner evaluates its filter for new
-//! messages, and wakes it at the first that isn't plainly unmatched. Once a second, one log entry settles the unmatched
-//! messages of all waiting actors. An actor that wakes settles the rest itself.
+//! An actor that has read everything *waits* here instead of watching the log. The scanner evaluates the actor's filter
+//! for each new message, and wakes the actor at the first message that it can't simply skip. Once a second, one log
+//! entry settles the skipped messages of all waiting actors. An actor that wakes settles the rest of its skipped
+//! messages itself.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,7 +27,7 @@ use crate::platform::limits::{DISPATCH_FILTERED, SETTLEMENT_PAUSE, SETTLEMENT_TI
 use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
 
-/// The state of a partition whose change wakes every actor.
+/// The facts about a partition that an actor last saw. If any of them changes, the scanner wakes the actor.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct WakeState {
     pub(super) log_start: Offset,
@@ -38,43 +39,44 @@ pub(super) struct WakeState {
 
 /// The new messages that wake an actor.
 pub(super) enum Interest {
-    /// The subscription has no subscribers, or is paused or stopped.
+    /// No message, because the subscription has no subscribers, or is paused or stopped.
     None,
     All,
-    /// Those that a filter doesn't reject. With `uses_append_time`, also all of Kafka's producers.
+    /// The messages that the filter doesn't reject. With `uses_append_time`, every message of a Kafka producer wakes
+    /// the actor too, because the actor gives it another publish time than the scanner does.
     Matching {
         filter: CheapFilter,
         uses_append_time: bool,
     },
 }
 
-/// An actor that waits.
+/// An actor that waits at the scanner.
 pub(super) struct Waiter {
     pub(super) subscription: SubscriptionId,
     pub(super) generation: u32,
     pub(super) seen: WakeState,
     pub(super) interest: Interest,
-    /// The end of the messages that it has read.
+    /// The offset of the first message that the actor hasn't read.
     pub(super) from: Offset,
 }
 
 struct Entry {
     waiter: Waiter,
-    state: Mutex<Skipped>,
+    state: Mutex<ScanProgress>,
     woken: Notify,
 }
 
 /// The progress of the scan for one actor.
 #[derive(Clone, Copy)]
-struct Skipped {
-    /// The scanner settles the messages before this offset.
+struct ScanProgress {
+    /// The scanner's own log entries settle the skipped messages before this offset. The actor settles the later ones.
     shared_end: Offset,
     end: Offset,
-    /// Whether the actor is woken or has left. The offsets then stay as they are.
+    /// Whether the actor has been woken or has stopped waiting. The two offsets don't change after that.
     is_over: bool,
 }
 
-/// An actor's place at the scanner. Dropping it ends the wait.
+/// Keeps an actor waiting at the scanner. Dropping it ends the wait.
 pub(super) struct WaitRegistration {
     scanner: Arc<Scanner>,
     entry: Arc<Entry>,
@@ -85,8 +87,9 @@ pub(super) struct Scanner {
     group: RaftGroup,
     partition: Partition,
     entries: Mutex<BTreeMap<SubscriptionId, Arc<Entry>>>,
-    /// Signals a new entry that is behind the partition.
+    /// Notified when an actor begins to wait although the log already has messages that it hasn't read.
     is_behind: Notify,
+    /// Notified when the scanner has skipped messages, which it must then settle.
     has_skipped: Notify,
 }
 
@@ -107,7 +110,8 @@ impl WaitRegistration {
         self.entry.woken.notified().await;
     }
 
-    /// Ends the wait. Returns the unmatched messages, and the end of those that the scanner settles.
+    /// Ends the wait. Returns the offsets that the scanner has skipped, and the offset up to which it settles them
+    /// itself.
     pub(super) fn end(self) -> (Range<Offset>, Offset) {
         let mut state = self.entry.state.lock();
         state.is_over = true;
@@ -118,7 +122,7 @@ impl WaitRegistration {
 impl Drop for WaitRegistration {
     fn drop(&mut self) {
         self.entry.state.lock().is_over = true;
-        // A subscription has one actor at a time.
+        // This can't remove the entry of another actor, because a subscription has only one actor at a time.
         self.scanner.entries.lock().remove(&self.entry.waiter.subscription);
     }
 }
@@ -133,10 +137,11 @@ impl Scanner {
     }
 
     pub(super) fn wait(self: &Arc<Self>, waiter: Waiter) -> WaitRegistration {
-        let state = Mutex::new(Skipped { shared_end: waiter.from, end: waiter.from, is_over: false });
+        let state = Mutex::new(ScanProgress { shared_end: waiter.from, end: waiter.from, is_over: false });
         let entry = Arc::new(Entry { waiter, state, woken: Notify::new() });
         self.entries.lock().insert(entry.waiter.subscription, Arc::clone(&entry));
-        // After the insertion, so that the scan for any later change includes the entry.
+        // The state is compared after the insertion. An earlier change is seen here, and the scan for a later change
+        // includes the entry.
         let (seen, stable) = self.present();
         if seen != entry.waiter.seen {
             entry.wake();
@@ -146,8 +151,8 @@ impl Scanner {
         WaitRegistration { scanner: Arc::clone(self), entry }
     }
 
-    /// The partition's state and its stable offset. The rest is read after the offset, so that no message is evaluated
-    /// with a filter that was replaced before its append.
+    /// The partition's current state and its stable offset. The cluster map is read after the offset, so that no
+    /// message is evaluated with a filter that was replaced before its append.
     fn present(&self) -> (WakeState, Offset) {
         let Progress { log_start, deletions, seeks, stable, .. } = *self.group.progress().borrow();
         let lanes = self.group.look(|machine| machine.lanes().clone()).unwrap_or_default();
@@ -188,7 +193,8 @@ impl Scanner {
         let mut entries = self.entries();
         entries.retain(|entry| {
             let Some(unread) = entry.next().map(|next| stable.checked_since(next).unwrap_or(0)) else { return false };
-            // An actor filters a long run itself, beside the others.
+            // An actor with many unread messages is woken to filter them in its own task, so that it doesn't delay the
+            // scan for the other actors.
             let (wakes, is_scanned) = match entry.waiter.interest {
                 _ if entry.waiter.seen != *seen => (true, false),
                 Interest::None => (false, false),
@@ -211,7 +217,7 @@ impl Scanner {
                 end = batch.end();
             }
             if end <= from {
-                // The actors meet the failure themselves.
+                // The log can't be read. Each actor gets the same error from its own read, and handles it.
                 return entries.iter().for_each(|entry| entry.wake());
             }
         }
@@ -255,20 +261,22 @@ impl Scanner {
             let Some(command) = self.take_unmatched().map(|it| PartitionCommand::SkipUnmatched(it).encode()) else {
                 continue;
             };
-            // The actors count on this command. Repeating it is harmless, and they stop the scanner when the term ends.
+            // The actors don't settle these messages themselves, so retry until the command commits. Repeating it is
+            // harmless. When the leadership is lost, the actors end, which stops the scanner and this loop.
             while !matches!(timeout(SETTLEMENT_TIMEOUT, self.group.propose(command.clone())).await, Ok(Ok(_))) {
                 sleep(SETTLEMENT_PAUSE).await;
             }
         }
     }
 
-    /// Collects the unsettled messages that were skipped. Below feature level 4, wakes their actors instead.
+    /// Collects the messages that were skipped since the last call, for one log entry. Below feature level 4, which
+    /// lacks that kind of entry, it wakes their actors instead.
     fn take_unmatched(&self) -> Option<Unmatched> {
         let is_shared = self.cluster.router.groups().level() >= UPKEEP_LEVEL;
         let mut ranges: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for entry in self.entries() {
             let mut state = entry.state.lock();
-            let Skipped { shared_end, end, is_over } = *state;
+            let ScanProgress { shared_end, end, is_over } = *state;
             if is_over || shared_end == end {
                 continue;
             }

@@ -14,13 +14,14 @@ use super::{AckKind, AckOutcome, ConsumerIdentity, Delivery};
 use crate::platform::limits::{CREDIT_BYTES_MAX, CREDIT_LENT_BYTES, CREDIT_MESSAGES_MAX};
 use crate::platform::memory::MemoryPool;
 
-/// A consumer's session, shared by its partitions.
+/// A consumer's session. The dispatch actor of each of its partitions has a clone.
 #[derive(Clone)]
 pub(crate) struct ConsumerSession {
     pub(crate) id: SessionId,
     pub(crate) window: CreditWindow,
     pub(crate) memory: SessionMemory,
-    /// Set if the client prefetches messages. Otherwise every delivery counts as an attempt.
+    /// Set if the client prefetches messages. A delivery then counts as an attempt only once the application has taken
+    /// it. Otherwise every delivery counts.
     pub(crate) taken: Option<PrefetchProgress>,
     /// Whether the session gets [`Event::InFlight`].
     pub(crate) follows_leases: bool,
@@ -54,18 +55,19 @@ impl LeaveMode {
     }
 }
 
-/// An event from an actor to a session. The session's credit limits how many deliveries are queued.
+/// An event from an actor to a session. The channel is unbounded, but the session's credit limits how many deliveries
+/// are queued in it.
 #[derive(Debug)]
 pub(crate) enum Event {
     Delivered(Vec<Delivery>),
-    /// Messages are ready, and there is no credit.
+    /// The actor has messages ready, but the session has no credit.
     Waiting,
-    /// Nothing is ready, and there is credit left.
+    /// The session has credit left, but the actor has no message ready.
     Idle,
     AckResult(AckResult),
     /// Leases have ended, for any reason. Holds the partition's index and what is still in flight there.
     InFlight(u32, Credit),
-    /// The client is to return those of these deliveries that it hasn't started.
+    /// The client should return each of these deliveries, unless it has already started to process it.
     Recalled(Vec<AckId>),
     /// The session's attachment to a partition has ended. The next actor can't recall the earlier deliveries.
     Detached(PartitionId),
@@ -76,9 +78,9 @@ pub(crate) enum Event {
 pub struct AckResult {
     /// The delivery.
     pub delivery: AckId,
-    /// What the consumer asked for.
+    /// Whether the consumer sent an ack, a nack or an extension.
     pub action: AckKind,
-    /// The result.
+    /// Whether that action took effect, or why it didn't.
     pub outcome: AckOutcome,
 }
 
@@ -133,7 +135,8 @@ pub(crate) struct CreditWindow {
     filled: Arc<watch::Sender<()>>,
     /// Whether the owner gets [`Event::Waiting`] and [`Event::Idle`], and grants credit only on request.
     on_demand: bool,
-    /// Whether the window stays empty. It is read and written only while `credit` is locked.
+    /// Whether [`CreditWindow::end`] was called, so that new credit is dropped. It is read and written only while
+    /// `credit` is locked.
     has_ended: Arc<AtomicBool>,
 }
 
@@ -244,14 +247,14 @@ impl CreditWindow {
         self.wake();
     }
 
-    /// Drops the credit, and all that is added or refunded later.
+    /// Empties the window for good: credit that is added or refunded later is dropped too.
     pub(crate) fn end(&self) {
         let mut credit = self.credit.lock();
         *credit = Credit::default();
         self.has_ended.store(true, Ordering::Relaxed);
     }
 
-    /// Notifies the watchers.
+    /// Notifies the receivers of [`CreditWindow::watch`], so that the session's actors try to deliver again.
     pub(super) fn wake(&self) {
         self.filled.send_replace(());
     }
@@ -271,7 +274,8 @@ impl CreditWindow {
         self.on_demand
     }
 
-    /// Takes one message of this size off the credit, if a message and a byte are left. Returns what it took.
+    /// Takes the credit for one message of this size, and returns what it took. One byte of credit is enough for a
+    /// message of any size. Returns `None` if no message or no byte is left.
     pub(crate) fn spend(&self, bytes: u32) -> Option<Credit> {
         let mut credit = self.credit.lock();
         if credit.messages == 0 || credit.bytes == 0 {

@@ -29,14 +29,15 @@ pub(super) struct Siblings {
     partition: Partition,
     decoded: DecodedBatches,
     pub(super) term: u64,
-    /// Started at its first use, and stopped by the guard.
+    /// The partition's scanner, which starts at its first use. Dropping the guard stops its task.
     scanner: OnceLock<(Arc<Scanner>, DropGuard)>,
     loans: Mutex<Loans>,
     /// The last release, and the time up to which it releases messages.
     release: Mutex<Option<(u64, Release)>>,
 }
 
-/// One actor's loan of limits, which ends when it is dropped.
+/// Lets one actor borrow the parts of the partition's limits that the other subscriptions don't use. Dropping it
+/// returns what was borrowed.
 pub(super) struct Loan {
     siblings: Arc<Siblings>,
     subscription: SubscriptionId,
@@ -61,6 +62,8 @@ impl Siblings {
         })
     }
 
+    /// Whether this state belongs to the given replica, rather than to an earlier replica of the partition on this
+    /// node.
     pub(super) fn is_of(&self, group: &RaftGroup) -> bool {
         self.group.replica() == group.replica()
     }
@@ -84,7 +87,8 @@ impl Siblings {
         &self.scanner.get_or_init(start).0
     }
 
-    /// Releases the messages that are due at `now_ms`, unless another actor's release reaches `due_ms`.
+    /// Proposes a release of the delayed messages that are due at `now_ms`. If another actor's release is still in
+    /// flight and covers `due_ms`, returns that one instead.
     pub(super) fn release(&self, due_ms: u64, now_ms: u64) -> Release {
         let mut last = self.release.lock();
         if let Some((_, release)) = last.as_ref().filter(|(time_ms, it)| *time_ms >= due_ms && it.peek().is_none()) {
@@ -92,7 +96,7 @@ impl Siblings {
         }
         let group = self.group.clone();
         let command = PartitionCommand::Release { time_ms: now_ms }.encode();
-        // A task of its own proceeds while the actors read messages.
+        // The proposal runs in a task of its own, so that it proceeds while the actors read messages.
         let proposing = spawn_scoped(async move { timeout(SETTLEMENT_TIMEOUT, group.propose(command)).await });
         let release = proposing.map(|reply| matches!(reply, Ok(Ok(Ok(Reply::Released(_)))))).boxed().shared();
         last.insert((now_ms, release)).1.clone()

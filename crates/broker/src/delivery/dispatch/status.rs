@@ -56,11 +56,11 @@ pub(crate) struct PartitionStatus {
     pub(crate) depths: Vec<PriorityDepth>,
     /// Whether `depths` counts only a part of the backlog.
     pub(crate) depths_partial: bool,
-    /// Of the backlog and its age.
+    /// Whether the size and the age of the backlog are exact, limits or estimates.
     pub(crate) accuracy: Accuracy,
     pub(crate) reached_limit: Option<(DeliveryLimit, u64)>,
     pub(crate) recently_lost: u64,
-    /// `None`: one of the oldest messages couldn't be read.
+    /// The input for the backlog's forecast; `None` if one of the oldest messages couldn't be read.
     pub(crate) sample: Option<BacklogSample>,
     pub(crate) forecast: BacklogForecast,
 }
@@ -80,13 +80,13 @@ struct BacklogCount {
     depth: Depth,
     accuracy: Accuracy,
     position: Option<Offset>,
-    /// A lower limit for the offsets of the backlog; `None` if there is no backlog.
+    /// No message of the backlog has a lower offset than this; `None` if there is no backlog.
     lowest_owed: Option<Offset>,
     sample: Option<BacklogSample>,
 }
 
 impl Dispatch {
-    /// Like [`Dispatch::status_until`], with the time that a single request has.
+    /// Like [`Dispatch::status_until`], with a deadline of [`STATUS_TIMEOUT`] from now.
     pub(crate) async fn status(
         &self,
         group: &RaftGroup,
@@ -98,7 +98,8 @@ impl Dispatch {
     }
 
     /// Returns statistics from this replica's applied state. `start` is the subscription's start offset, used if it has
-    /// no state here yet. From `until` on, the backlog is counted mostly from what earlier calls have read.
+    /// no state here yet. Once `until` has passed, the call reads little more, and counts the backlog mostly from what
+    /// earlier calls have cached.
     pub(crate) async fn status_until(
         &self,
         group: &RaftGroup,
@@ -196,6 +197,8 @@ impl Dispatch {
         if is_evaluated.is_some() && (depth.also_in_log > 0 || !in_lanes.is_empty()) {
             depth = counter.count(group, &self.lane_blocks, &backlog, rows).await;
         }
+
+        // Add the messages that have neither a priority nor a delay.
         let position = backlog.first_from(Offset::ZERO);
         let in_log_lane = backlog.in_log(&(Offset::ZERO..end)).saturating_sub(depth.also_in_log);
         let first = if in_log_lane == 0 {
@@ -205,13 +208,15 @@ impl Dispatch {
         } else {
             self.first_in_log_lane(group, ids, &backlog).await
         };
-        // Rows that weren't counted look like messages of the log's own lane, until the search has found none.
+        // Messages with a priority or a delay whose index rows weren't read are included in `in_log_lane`. If the
+        // search has found no message of the log's own lane, the whole number consists of such messages.
         let in_log_lane = if first == Ok(None) { 0 } else { in_log_lane };
         let ready: u64 = depth.ready.values().sum();
         let due = backlog.or_in_flight(ready + in_log_lane, in_flight);
         if due > ready {
             *depth.ready.entry(Lane::LOG.priority).or_default() += due - ready;
         }
+
         let sample = self.sample(group, due, first.unwrap_or_default(), &depth).await;
         let may_be_more = first.is_err() || sample.is_none();
         let accuracy = depth.accuracy.with(Accuracy { may_be_more, may_be_less: is_evaluated == Some(false) });
@@ -258,16 +263,16 @@ impl Dispatch {
         look(group, subscription, start, |_, state| state.snapshot()).ok_or_else(ApiError::unexpected_reply)
     }
 
-    /// The gauges, consumers and last error of a subscription's actor; `None` if no actor runs.
+    /// The gauges, the consumers and the last error of a subscription's actor; `None` if no actor runs.
     fn observed(
         &self,
         group: GroupId,
         subscription: SubscriptionId,
         now_ms: u64,
     ) -> Option<(Gauges, (Vec<Connected>, String))> {
-        let handle = self.existing(group, subscription).filter(|handle| !handle.orders.is_closed())?;
+        let handle = self.existing(group, subscription).filter(|handle| !handle.commands.is_closed())?;
         let gauges = *handle.gauges.borrow();
-        Some((gauges, handle.activity.report(now_ms)))
+        Some((gauges, handle.consumer_stats.report(now_ms)))
     }
 }
 

@@ -32,7 +32,8 @@ const EXPIRED_LEASES_KEPT: Duration = Duration::from_secs(30);
 /// The command queue of an actor that has ended, or wasn't started, because of a transfer.
 pub(super) type Queue = mpsc::Receiver<DispatchCommand>;
 
-/// Sends an action to the leaders of its deliveries.
+/// The function that sends an ack, a nack or an extension to the current leaders of its deliveries. It is passed in,
+/// because it belongs to `delivery::consumers`, which this module must not import.
 pub(crate) type SettleAtLeaders = for<'a> fn(
     &'a Dispatch,
     &'a SubscriptionInfo,
@@ -41,7 +42,8 @@ pub(crate) type SettleAtLeaders = for<'a> fn(
     Deadline,
 ) -> BoxFuture<'a, Vec<AckResult>>;
 
-/// Leases that no actor has: those of ended actors, and those that the previous leader has sent. Clones share them.
+/// The leases that no running actor holds, by Raft group and term. Actors have left them when they ended, or the
+/// previous leader has sent them. Clones share the leases.
 #[derive(Clone, Default)]
 pub(super) struct StoredLeases(Arc<Mutex<BTreeMap<(GroupId, u64), BySubscription>>>);
 
@@ -121,7 +123,8 @@ impl Dispatch {
         leases: impl IntoIterator<Item = (u64, Bytes)>,
     ) -> Result<(), ApiError> {
         let term = leaders_term.saturating_add(1);
-        // In a later term, a dispatcher may already have delivered the messages again.
+        // Refuse leases that arrive after their term has begun, because a dispatcher may already have delivered their
+        // messages again.
         let group = self.cluster.router.groups().get(id).filter(|group| group.leadership().term < term);
         let group = group.ok_or_else(|| ApiError::no_leader(&format!("group {id}")))?;
         let decode = |(subscription, bytes): (u64, Bytes)| {
@@ -151,19 +154,22 @@ impl Dispatch {
         let Some(subscription) = self.cluster.map.current().subscription_by_id(subscription).cloned() else { return };
         let mut actions: Vec<(AckAction, Vec<PendingAck>)> = Vec::new();
         while let Some(command) = queue.recv().await {
-            let DispatchCommand::Settle { say, questions } = command else { continue };
-            match (actions.last_mut(), &say) {
-                (Some((AckAction::Ack, earlier)), AckAction::Ack) if earlier.len() + questions.len() <= ACK_IDS_MAX => {
-                    earlier.extend(questions);
+            let DispatchCommand::Settle { ack_action, pending_acks } = command else { continue };
+            match (actions.last_mut(), &ack_action) {
+                (Some((AckAction::Ack, earlier)), AckAction::Ack)
+                    if earlier.len() + pending_acks.len() <= ACK_IDS_MAX =>
+                {
+                    earlier.extend(pending_acks);
                 }
-                _ => actions.push((say, questions)),
+                _ => actions.push((ack_action, pending_acks)),
             }
         }
         let deadline = Deadline::after(SETTLEMENT_TIMEOUT);
         for (action, pending) in actions {
             let deliveries = pending.iter().map(|it| it.delivery).collect();
             let results = settle(self, &subscription, &action, deliveries, deadline).await;
-            // Of two acks of one delivery, one gets its outcome. The other is reported as unknown, and repeated.
+            // If one delivery was acked twice, only the first ack gets an outcome. The second is dropped, which reports
+            // it as unknown, so that its client repeats it.
             let mut outcomes = HashMap::<_, _>::from_iter(results.iter().rev().map(|it| (it.delivery, it.outcome)));
             for pending in pending {
                 if let Some(outcome) = outcomes.remove(&pending.delivery) {
@@ -180,12 +186,14 @@ impl Transfer {
         self.queues.lock().push((subscription, queue));
     }
 
-    /// Has the partition's actors commit what is pending, store their leases, and end.
+    /// Tells the partition's actors to commit their pending settlements, store their leases and end, and waits for
+    /// that.
     pub(crate) async fn end_actors(&self) {
         let all = (self.group, SubscriptionId::new(0))..=(self.group, SubscriptionId::new(u64::MAX));
         let actors = Vec::from_iter(self.dispatch.actors.lock().range(all).map(|(key, it)| (key.1, it.clone())));
         let end = async |(subscription, handle): (SubscriptionId, Handle)| {
-            // The queue of an actor that wasn't started has no reader.
+            // If the transfer has this queue already, its actor was never started, and nothing would answer the
+            // command.
             if !self.queues.lock().iter().any(|(kept, _)| *kept == subscription) {
                 let (ended, queue) = oneshot::channel();
                 handle.send(DispatchCommand::Transfer(ended)).await;
@@ -193,7 +201,8 @@ impl Transfer {
                     self.keep_queue(subscription, queue);
                 }
             }
-            // At a shutdown, an actor closes its queue before it stores its leases.
+            // At a shutdown, an actor closes its queue before it stores its leases. Only the release of its lock shows
+            // that they are stored.
             handle.actor_lock.released().await;
         };
         if timeout(LEASE_TRANSFER_TIMEOUT, join_all(actors.into_iter().map(end))).await.is_err() {
@@ -201,7 +210,7 @@ impl Transfer {
         }
     }
 
-    /// The encoded leases of the ended actors, by subscription id.
+    /// Removes the leases that the ended actors have stored, and returns them encoded, each with its subscription's id.
     pub(crate) fn take_leases(&self) -> impl Iterator<Item = (u64, Bytes)> {
         let stored = self.dispatch.leases.take_all(self.group, self.term).into_iter();
         stored.map(|(subscription, it)| (subscription.get(), aged(it).encode()))
@@ -210,7 +219,7 @@ impl Transfer {
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        // An actor that has ended too late has stored leases that nobody takes.
+        // An actor that ended after the leases were sent has stored its own too late. Nothing else would remove them.
         self.dispatch.leases.take_all(self.group, self.term);
         for (subscription, queue) in std::mem::take(self.queues.get_mut()) {
             let dispatch = Arc::clone(&self.dispatch);

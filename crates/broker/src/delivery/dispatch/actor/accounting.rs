@@ -1,4 +1,5 @@
-//! Chooses the commands that record what became of messages, as far as the cluster's feature level allows.
+//! Chooses the commands that record how messages ended. Newer commands record more, but may be proposed only once the
+//! cluster has their feature level.
 
 use quorate_model::PartitionCommand;
 use quorate_model::level::{EXCLUSIONS_LEVEL, OUTCOMES_LEVEL, TRACE_LEVEL};
@@ -25,7 +26,8 @@ impl DispatchLoop {
         }
     }
 
-    /// The command that drops a dead letter from the outbox. `is_lost`: retention has removed its message.
+    /// The command that drops a dead letter from the outbox. `is_lost` says that retention removed the letter's message
+    /// before it was published.
     pub(super) fn dead_letter_command(&self, number: u32, is_lost: bool) -> PartitionCommand {
         let subscription = self.subscription;
         if is_lost && self.cluster.router.groups().level() >= EXCLUSIONS_LEVEL {

@@ -1,4 +1,4 @@
-//! [`Clock`]: the times of a dispatch actor.
+//! [`Clock`]: the monotonic time and the wall-clock time of a dispatch actor.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,7 @@ impl Clock {
         self.env.wall_clock_ms()
     }
 
+    /// Converts a time on the scale of [`Clock::now_ms`] to an instant for a timer.
     pub(super) fn at(&self, ms: u64) -> Instant {
         self.begun + Duration::from_millis(ms.saturating_sub(self.begun_ms))
     }

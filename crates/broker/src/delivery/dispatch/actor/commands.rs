@@ -13,7 +13,7 @@ impl DispatchLoop {
     pub(super) fn handle_command(&mut self, command: DispatchCommand) {
         match command {
             DispatchCommand::Join(session) => {
-                join(&mut self.dispatcher, &self.activity, &session, self.clock.time_of_day_ms());
+                join(&mut self.dispatcher, &self.consumer_stats, &session, self.clock.time_of_day_ms());
                 self.in_flight.extend(session.follows_leases.then_some((session.id, 0)));
                 self.sessions.insert(session.id, session);
             }
@@ -37,7 +37,7 @@ impl DispatchLoop {
             }
             DispatchCommand::Leave { session, how } => {
                 self.apply_prefetch_progress();
-                if let Some(consumer) = self.activity.left(session) {
+                if let Some(consumer) = self.consumer_stats.left(session) {
                     self.dispatcher.forget_consumer(consumer);
                 }
                 self.sessions.remove(&session);
@@ -59,22 +59,22 @@ impl DispatchLoop {
                 // A route's transaction may have produced a dead letter.
                 self.letters_at.get_or_insert_with(Instant::now);
             }
-            DispatchCommand::Settle { say, questions } => {
+            DispatchCommand::Settle { ack_action, pending_acks } => {
                 let now_ms = self.clock.now_ms();
                 if let AckAction::Nack(
                     Return::Failed { error, .. } | Return::DeadLetter { error } | Return::Postponed { error, .. },
                 )
-                | AckAction::JudgeStep { error, .. } = &say
+                | AckAction::JudgeStep { error, .. } = &ack_action
                 {
-                    self.activity.failed(error);
+                    self.consumer_stats.failed(error);
                 }
-                questions.into_iter().for_each(|pending| self.handle_ack(&say, pending, now_ms));
+                pending_acks.into_iter().for_each(|pending| self.handle_ack(&ack_action, pending, now_ms));
                 self.latencies.flush();
             }
         }
     }
 
-    fn handle_ack(&mut self, say: &AckAction, pending: PendingAck, now_ms: u64) {
+    fn handle_ack(&mut self, ack_action: &AckAction, pending: PendingAck, now_ms: u64) {
         let delivery = pending.delivery;
         let AckId { position, generation, term, .. } = delivery;
         // A newer leader made this delivery, and this node doesn't know of it yet.
@@ -93,12 +93,12 @@ impl DispatchLoop {
         self.waiters.insert(waiter, pending);
         let lease: Option<LeaseId> =
             Some(delivery.lease).filter(|it| term == self.term || self.dispatcher.is_transferred(*it));
-        if let (AckAction::Ack | AckAction::AckInOrder, Some(lease)) = (say, lease)
+        if let (AckAction::Ack | AckAction::AckInOrder, Some(lease)) = (ack_action, lease)
             && let Some(latency) = self.dispatcher.time_ack(lease, now_ms)
         {
             self.latencies.observe(latency);
         }
-        match say {
+        match ack_action {
             AckAction::Ack => self.dispatcher.acknowledge(lease, position, waiter),
             AckAction::AckInOrder => {
                 if !self.dispatcher.acknowledge_in_order(lease, position, waiter)
@@ -129,6 +129,7 @@ impl DispatchLoop {
         }
     }
 
+    /// Sends the results that the dispatcher has ready to the callers of acks, nacks, extensions and cancels.
     pub(super) fn answer(&mut self) {
         for Answer { waiter, outcome } in self.dispatcher.answers() {
             let Some(pending) = self.waiters.remove(&waiter) else {
@@ -145,9 +146,10 @@ impl DispatchLoop {
     }
 }
 
+/// Adds a session to the dispatcher, and to the consumers that the subscription's status lists.
 pub(super) fn join(
     dispatcher: &mut Dispatcher,
-    activity: &ConsumerStats,
+    consumer_stats: &ConsumerStats,
     session: &ConsumerSession,
     time_of_day_ms: u64,
 ) {
@@ -164,7 +166,7 @@ pub(super) fn join(
         let is_stream = session.identity.kind == ConsumerKind::Stream;
         dispatcher.keep_leases(session.id, is_stream && session.taken.is_some() && !session.follows_leases);
     }
-    if let Some(consumer) = activity.joined(session.id, &session.identity, time_of_day_ms) {
+    if let Some(consumer) = consumer_stats.joined(session.id, &session.identity, time_of_day_ms) {
         // The broker's own workers take each message at once, like a pull.
         dispatcher.identify(session.id, consumer, session.identity.kind != ConsumerKind::Stream);
     }

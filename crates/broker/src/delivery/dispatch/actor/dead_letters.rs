@@ -53,7 +53,8 @@ impl DispatchLoop {
             return Ok(());
         };
 
-        // A change of the cluster map triggers a retry.
+        // If the topic is missing or being imported, or a permission is revoked, the letter stays in the outbox. The
+        // next change of the cluster map triggers a retry.
         let topic = map.topic_by_id(policy.topic);
         let Some(topic) = topic.filter(|topic| !map.is_importing(topic.id)) else { return Ok(()) };
         let is_revoked = |used| map.revoked(subscription, used).is_some();
@@ -81,7 +82,9 @@ impl DispatchLoop {
             let record = rules.adapted(record);
             registers = self.cluster.blobs.needs_registration(topic.id, &record);
             let index = place(&map, topic, &self.partition, info, &record);
-            // An earlier attempt, also one of an earlier leader, may have chosen another partition before the update.
+            // An earlier attempt, perhaps of an earlier leader, may have stored the letter already. If the topic's
+            // settings have changed since, that attempt may have chosen another partition, so all others are asked
+            // first.
             let may_be_repeated = self.last_letter.replace(number).is_none_or(|last| last == number);
             if may_be_repeated && map.topic_updated_ms(topic) > letter.returned_ms.max(topic.created_ms) {
                 let producer = DeadLetterOutbox::producer(subscription, self.partition.id);
@@ -121,9 +124,9 @@ struct Letter {
     cluster: Arc<Cluster>,
     /// The destination and the batch; `None` if retention has removed the message, or a user has deleted it.
     append: Option<(Partition, Append)>,
-    /// Ask other partitions whether they have it already.
+    /// A [`probe`] for each other partition of the topic, if an earlier attempt may have stored the letter there.
     probes: Vec<(Partition, Append)>,
-    /// Whether the message names a blob, for which the destination must be registered first.
+    /// Whether the message refers to a blob, so that the destination topic must first be registered as a user of blobs.
     registers: bool,
     /// The command that drops the dead letter from the outbox.
     done: PartitionCommand,
@@ -144,7 +147,8 @@ impl Letter {
                 registered.map_err(|error| End::Letter(error.message().to_owned()))?;
             }
             match self.cluster.append_own(&partition, append, SETTLEMENT_TIMEOUT).await {
-                // A later dead letter is in the topic, so this one is, too.
+                // `Fenced` means that a later dead letter is in the topic. Letters are sent in order, so this one is
+                // there too.
                 Ok(Ok(_) | Err(AppendRejected::Fenced { .. })) => {}
                 // An earlier attempt has stored it, when the topic had other settings.
                 Ok(Err(AppendRejected::SequenceConflict { .. })) => {}
@@ -156,8 +160,9 @@ impl Letter {
     }
 }
 
-/// Chooses the partition of a dead letter. Unless the topic places it, it goes to one partition with all dead letters
-/// of its subscription and source partition. All leaders must agree, because that partition recognises a repetition.
+/// Chooses the partition of a dead letter. Unless the topic places messages by key, all dead letters of one
+/// subscription and source partition go to the same partition. Every leader must choose alike, because only the
+/// partition that has stored a letter recognises its repetition.
 fn place(
     map: &ClusterMap,
     topic: &TopicState,
@@ -176,7 +181,8 @@ fn place(
     }
 }
 
-/// An append that is always refused, because it skips a sequence number. The refusal tells how far the producer is.
+/// Builds an append that asks a partition whether it has the dead letter `number`. The append is always refused,
+/// because it skips a sequence number, and the refusal tells which letter the partition has stored last.
 fn probe(
     rules: &TopicRules<'_>,
     topic: &TopicState,
@@ -196,7 +202,7 @@ fn append_of(rules: &TopicRules<'_>, batch: RecordBatch, time_ms: u64) -> Result
     Ok(Append::of_broker(&batch, time_ms))
 }
 
-/// Whether the answer to a [`probe`] shows its dead letter, or a later one.
+/// Whether the answer to a [`probe`] shows that the partition has stored that dead letter, or a later one.
 fn has_letter(answer: &Result<Appended, AppendRejected>) -> bool {
     matches!(answer, Err(AppendRejected::SequenceGap { expected: 1, .. } | AppendRejected::Fenced { .. }))
 }
@@ -235,7 +241,7 @@ fn with_provenance(
     letter: &DeadLetter,
 ) -> Record {
     const PREFIX: &str = "quorate.";
-    // Clear the delay, which has passed, and the expiry, which applied to the original subscription.
+    // Clear the delay, which has passed, and the expiry, which applied only to the original subscription.
     record.options = DeliveryOptions { priority: record.options.priority, ..DeliveryOptions::default() };
     let DeadLetter { offset, attempts, first_delivered_ms, returned_ms, error } = letter;
     record.attributes.retain(|(name, _)| !is_provenance(name));
@@ -249,7 +255,7 @@ fn with_provenance(
         ("first_delivered_ms", first_delivered_ms.to_string()),
         ("last_returned_ms", returned_ms.to_string()),
     ];
-    // A redrive needs the first four.
+    // Make room for the first four of these attributes, because a redrive needs them to find the original message.
     omit_headers(&mut record.attributes, ATTRIBUTES_MAX - 4);
     let room = ATTRIBUTES_MAX - record.attributes.len();
     record.attributes.extend(provenance.into_iter().take(room).map(|(name, value)| (format!("{PREFIX}{name}"), value)));

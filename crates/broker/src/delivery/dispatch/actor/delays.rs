@@ -1,7 +1,8 @@
 //! Releases delayed messages when they are due.
 //!
-//! A leader delivers a delayed message only after a quorum has committed a release up to its due time. Every message
-//! published after that is due later, so no position of a lane is skipped too early.
+//! A release is a log entry that declares the delayed messages up to some time as due. A leader delivers a delayed
+//! message only after such an entry has been committed. A message that is published later is placed after that time in
+//! its lane, so it can't appear at a position that a subscription has already passed.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ use super::{DispatchLoop, End};
 /// Longest sleep before the next due time is checked again, because the wall clock may be adjusted.
 const SLEEP_MAX: Duration = Duration::from_secs(5);
 
-/// A message that is unreleased this long after its time wasn't noticed by the actor's timer, as after a jump of the
-/// wall clock.
+/// A message that is still unreleased this long after its due time is overdue. The actor's timer has missed it, as
+/// happens after a jump of the wall clock.
 const OVERDUE_MS: u64 = 1_000;
 
 /// Tracks when the partition's delayed messages are due.
@@ -32,14 +33,15 @@ pub(super) struct Delays {
     prioritized_due_ms: Option<u64>,
     /// Whether the lanes have been checked since the actor's start or the last seek.
     is_checked: bool,
-    /// The stable offset at which a lane was suspended.
+    /// Set while a lane is cut short by [`DispatchLoop::suspend_lane`]: the partition's stable offset at that time.
     suspended_at: Option<Offset>,
     /// The release command in flight.
     releasing: Option<futures::future::BoxFuture<'static, bool>>,
 }
 
 impl DispatchLoop {
-    /// Ends a lane at a message behind an open Kafka transaction, so that the dispatcher goes on with lower lanes.
+    /// Makes the dispatcher treat a lane as ending at `at`, whose message can't be delivered while an earlier Kafka
+    /// transaction is open. The dispatcher then goes on with lower priorities, instead of waiting for that message.
     pub(super) fn suspend_lane(&mut self, at: Position, stable: Offset) {
         self.dispatcher.set_end(at.lane, at.place);
         self.delays.suspended_at = Some(stable);
@@ -57,8 +59,9 @@ impl DispatchLoop {
         self.read_lanes().await?;
         let now_ms = self.clock.time_of_day_ms();
 
-        // Lower priorities would overtake an overdue message during its release, so the actor waits for that one. It
-        // doesn't wait for a punctual release, or a steady flow of delayed messages would hold up all deliveries.
+        // The actor waits for the release of an overdue message, because lower priorities would otherwise overtake that
+        // message meanwhile. It doesn't wait for a release that is on time, or a steady flow of delayed messages would
+        // hold up all deliveries.
         if let Some(due_ms) = self.delays.overdue_ms(now_ms) {
             let release = self.siblings.release(due_ms, now_ms);
             if !release.await {
@@ -113,8 +116,9 @@ impl Delays {
         self.suspended_at.is_some()
     }
 
-    /// The due time of a message with a priority whose release should have begun before `now_ms`. At the first check
-    /// that holds for every due message, because no actor may have run at its time.
+    /// The due time of the first unreleased message with a priority, if that message is overdue and no release is in
+    /// flight. At the actor's first check, every due message counts as overdue, because there may have been no actor at
+    /// its due time.
     fn overdue_ms(&self, now_ms: u64) -> Option<u64> {
         let due_ms = self.prioritized_due_ms?;
         let tolerance_ms = if self.is_checked { OVERDUE_MS } else { 0 };

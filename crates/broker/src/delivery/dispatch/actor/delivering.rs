@@ -27,8 +27,9 @@ impl DispatchLoop {
         });
     }
 
-    /// Sends [`Event::InFlight`] to sessions that asked for it, when their in-flight count drops. Called before and
-    /// after delivering, so that a new lease can't hide the end of another.
+    /// Sends [`Event::InFlight`] to each session that has asked for it, if its number of messages in flight has
+    /// dropped. This is called both before and after delivering, because a new lease would otherwise cancel out an
+    /// ended one in that number.
     pub(super) fn report_ended_leases(&mut self) {
         for (id, known) in &mut self.in_flight {
             let (messages, bytes) = self.dispatcher.in_flight(*id);
@@ -80,18 +81,18 @@ impl DispatchLoop {
                     .for_each(|(delivery, credit)| self.return_credit(delivery.session, credit));
                 if error.reason() == quorate_model::Reason::TierUnavailable {
                     self.dispatcher.recall(&deliveries, now_ms);
-                    // The messages that replicas store themselves needn't wait for the tier.
+                    // Hold back only the messages that are in the tier. Those on the local disk can still be delivered.
                     let local_start = self.group.records().local_start();
                     let has_moved = deliveries.iter().any(|delivery| delivery.position.offset() < local_start);
                     self.dispatcher.set_unreadable_before(if has_moved { local_start } else { Offset::new(u64::MAX) });
                     self.delivery_retry_at = Some(Instant::now() + super::reading::TIER_RETRY_PAUSE);
-                    // The sessions' unused credit is reported in the next step.
+                    // Reporting progress starts another iteration, which tells remote sessions of their unused credit.
                     return Ok(true);
                 }
                 return Err(End::Read(error));
             }
         };
-        // The read may have waited for a stalled disk.
+        // The read may have waited for a stalled disk, so some of the messages may have expired meanwhile.
         let time_of_day_ms = self.clock.time_of_day_ms();
         self.dispatcher.set_time_of_day(time_of_day_ms);
         let any_recalled = self.dispatcher.recall_expired(&deliveries, now_ms);
@@ -132,8 +133,8 @@ impl DispatchLoop {
         if is_ready { self.permits.available(self.dispatcher.gauges().ready) } else { 0 }
     }
 
-    /// Reserves the memory that the deliveries to each session are estimated to take. Arranges another step for the
-    /// sessions that lacked memory.
+    /// Reserves the memory that the deliveries to each session are estimated to take. If a session has lacked memory,
+    /// the actor is woken when that session releases some, or by a timer if it holds none.
     fn reserve_memory(&mut self, budgets: BTreeMap<SessionId, Budget>) -> BTreeMap<SessionId, Reserved> {
         let mut reserved = BTreeMap::new();
         for (id, budget) in budgets {
@@ -146,8 +147,8 @@ impl DispatchLoop {
         reserved
     }
 
-    /// Reads the messages of deliveries. `None` marks one that retention or a rewrite has removed: it needs no
-    /// delivery or settlement.
+    /// Reads the messages of deliveries. `None` stands for a message that retention or a rewrite has removed, which
+    /// needs neither a delivery nor a settlement.
     async fn records_of(&mut self, deliveries: &[Delivery]) -> Result<Vec<Option<Record>>, ApiError> {
         let positions: Vec<Position> = deliveries.iter().map(|delivery| delivery.position).collect();
         let records = self.records.at(&positions).await?;
@@ -166,7 +167,8 @@ impl DispatchLoop {
         }
     }
 
-    /// Requests credit for remote sessions that need it, and reports when their credit is unused.
+    /// Asks sessions at other nodes for credit if messages are `ready` for them. Tells a session that has credit but
+    /// can get no message, so that the credit goes back to its other partitions.
     fn report_credit_demand(&mut self, ready: bool, now_ms: u64) {
         if ready && self.sessions.on_demand().next().is_some() {
             self.dispatcher.compare_consumers(now_ms);
@@ -203,10 +205,11 @@ impl DispatchLoop {
     }
 }
 
-/// The credit of an actor's sessions.
+/// Decides which deliveries the dispatcher may make in one step: each needs a permit of the rate limit, and credit and
+/// memory of its session.
 struct CreditWindows<'a> {
     sessions: &'a Sessions,
-    /// The most deliveries.
+    /// The number of deliveries that the rate limit allows.
     permits: usize,
     /// Credit spent on each delivery, in their order.
     spent: Vec<Credit>,

@@ -1,4 +1,5 @@
-//! Publishes the figures of an actor's consumers for the subscription's status.
+//! Copies each consumer's counts, rate and health from the dispatcher to where requests for the subscription's status
+//! read them.
 
 use std::time::Duration;
 
@@ -7,9 +8,10 @@ use tokio::time::Instant;
 
 use super::DispatchLoop;
 
-/// How old the figures may be after a change.
+/// The longest time from a change of the figures until they are published.
 const DELAY: Duration = Duration::from_millis(250);
-/// How often they are published without a change, while rates and states still age.
+/// How often the figures are published while nothing happens, for as long as a rate is above zero or a consumer is
+/// unhealthy. Both change with time alone.
 const AGING: Duration = Duration::from_secs(2);
 
 impl DispatchLoop {
@@ -20,12 +22,12 @@ impl DispatchLoop {
             self.figures_at = self.figures_at.into_iter().chain([now + DELAY]).min();
             return;
         }
-        for gone in self.activity.forget_pullers(self.clock.time_of_day_ms()) {
+        for gone in self.consumer_stats.forget_pullers(self.clock.time_of_day_ms()) {
             self.dispatcher.forget_consumer(gone);
         }
         let figures = self.dispatcher.consumers(self.clock.now_ms());
         let ages = figures.values().any(|it| it.per_second > 0.0 || it.state != ConsumerState::Healthy);
         self.figures_at = ages.then_some(now + AGING);
-        self.activity.set_figures(figures);
+        self.consumer_stats.set_figures(figures);
     }
 }

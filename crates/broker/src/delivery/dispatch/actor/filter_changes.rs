@@ -1,7 +1,8 @@
-//! Keeps a subscription's record of ends in step with its filter (ADR 0119).
+//! Tells a subscription's record of ends when its filter changes (ADR 0119). That record is replicated state, and says
+//! how each settled message ended.
 //!
-//! A skip by a filter isn't stored, but derived from the filter. So the record must learn of each change of the filter,
-//! after the last skip of the old one.
+//! The record doesn't store which messages the filter has skipped: a lookup evaluates the filter again. So the record
+//! must learn of each new filter, and only after the last skip by the old filter has been settled.
 
 use futures::FutureExt;
 use quorate_model::PartitionCommand;
@@ -11,7 +12,7 @@ use quorate_model::partition::subscription::{EndsStep, FilterVersion};
 
 use super::DispatchLoop;
 
-/// The actor's next step for the record.
+/// The next step that the actor must take so that the record of ends knows the current filter.
 #[derive(Clone, Copy, Default)]
 pub(super) enum FilterNote {
     /// The record knows the actor's filter, or the cluster keeps no such records yet.
@@ -19,7 +20,7 @@ pub(super) enum FilterNote {
     Done,
     /// The record must be compared with the filter.
     Check,
-    /// The skips of the old filter must be proposed, before the record learns of this filter.
+    /// The messages that the old filter has skipped must be settled first. Then the record must learn of this filter.
     AfterSettlement(FilterVersion),
     /// The record must learn of this filter.
     Due(FilterVersion),
@@ -44,7 +45,8 @@ impl DispatchLoop {
         }
     }
 
-    /// Takes the next step for the record. Returns whether it has proposed a command. No other may be in flight.
+    /// Takes the next step of [`FilterNote`], and returns whether it has proposed a command. Call it only while no
+    /// other command is being proposed.
     pub(super) fn note_filter(&mut self) -> bool {
         let filter = match std::mem::take(&mut self.filter_note) {
             FilterNote::Done => None,
@@ -61,7 +63,7 @@ impl DispatchLoop {
         };
         let Some(filter) = filter else { return false };
 
-        // The map has shown the level. The Raft groups may learn of it a moment later.
+        // The cluster map has this feature level already, but the Raft groups may not have been told yet.
         self.cluster.router.groups().raise_level(ENDS_LEVEL);
         let step = EndsStep::NoteFilter { subscription: self.subscription, filter };
         let command = PartitionCommand::Cleanup(CleanupStep::Ends(step)).encode();

@@ -8,17 +8,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Numbers of acks and nacks for which a settlement waits. Fewer are no burst, and more justify a log entry at once.
+/// A settlement waits only while its number of acks and nacks is in this range. With fewer, no burst is arriving. With
+/// more, the log entry is worth its cost at once.
 const BURST: Range<usize> = 4..256;
 
 /// The longest wait, however slow the last settlement was.
 const WAIT_MAX: Duration = Duration::from_millis(10);
 
-/// Consecutive waits without a new ack, after which waiting is suspended. A subscriber that awaits each batch of acks
-/// never sends more in time.
+/// After this many waits in a row that have gained no ack, waiting is suspended. A subscriber that awaits the results
+/// of its acks before it sends more would only be slowed down.
 const MISSES_MAX: u32 = 3;
 
-/// Settlements for which waiting is suspended.
+/// The number of settlements that a suspension lasts.
 const SUSPENSION: u32 = 32;
 
 /// Batches acks: a settlement waits for more up to twice as long as the previous settlement took.
@@ -28,7 +29,7 @@ pub(super) struct AckBatching {
     is_ordered: bool,
     proposed_at: Option<Instant>,
     wait_limit: Duration,
-    /// The end of the current wait, and the acks at its start.
+    /// The end of the current wait, and the number of acks when it began.
     wait: Option<(Instant, usize)>,
     misses: u32,
     suspended_for: u32,
@@ -76,41 +77,41 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// The state and the time after a settlement that took `round`.
+    /// Returns an `AckBatching` whose last settlement took `round` to commit, and the time of that commit.
     fn after(round: Duration) -> (AckBatching, Instant) {
-        let mut gathering = AckBatching::default();
+        let mut ack_batching = AckBatching::default();
         let start = Instant::now();
-        gathering.proposed(start);
-        gathering.committed(start + round);
-        (gathering, start + round)
+        ack_batching.proposed(start);
+        ack_batching.committed(start + round);
+        (ack_batching, start + round)
     }
 
     #[test]
     fn acks_are_batched_for_twice_the_last_commit_latency_up_to_a_limit() {
         for (round, wait) in [(3 * MS, 6 * MS), (1_000 * MS, WAIT_MAX)] {
-            let (mut gathering, now) = after(round);
-            assert!(gathering.holds(now, 10, 100));
-            assert!(gathering.holds(now + wait - MS, 20, 90), "more acks don't extend the wait");
-            assert_eq!(gathering.until(), Some(now + wait));
-            assert!(!gathering.holds(now + wait, 20, 90));
-            assert_eq!(gathering.until(), None);
-            assert!(gathering.holds(now + wait, 10, 100), "the wait gained acks, so the next burst waits too");
+            let (mut ack_batching, now) = after(round);
+            assert!(ack_batching.holds(now, 10, 100));
+            assert!(ack_batching.holds(now + wait - MS, 20, 90), "more acks don't extend the wait");
+            assert_eq!(ack_batching.until(), Some(now + wait));
+            assert!(!ack_batching.holds(now + wait, 20, 90));
+            assert_eq!(ack_batching.until(), None);
+            assert!(ack_batching.holds(now + wait, 10, 100), "the wait gained acks, so the next burst waits too");
         }
     }
 
     #[test]
     fn an_ack_batch_is_proposed_early_when_it_is_full_or_nothing_is_in_flight() {
         for (acks, in_flight) in [(110, 0), (BURST.end, 1_000)] {
-            let (mut gathering, now) = after(3 * MS);
-            assert!(gathering.holds(now, 10, 100));
-            assert!(!gathering.holds(now, acks, in_flight));
+            let (mut ack_batching, now) = after(3 * MS);
+            assert!(ack_batching.holds(now, 10, 100));
+            assert!(!ack_batching.holds(now, acks, in_flight));
         }
     }
 
     #[test]
     fn ack_batching_does_not_delay_single_acks_first_acks_or_ordered_subscriptions() {
-        let (mut gathering, now) = after(3 * MS);
-        assert!(!gathering.holds(now, 1, 1_000));
+        let (mut ack_batching, now) = after(3 * MS);
+        assert!(!ack_batching.holds(now, 1, 1_000));
         assert!(!AckBatching::default().holds(now, 10, 100));
         let mut ordered = AckBatching::new(true);
         ordered.proposed(now);
@@ -120,16 +121,16 @@ mod tests {
 
     #[test]
     fn ack_batching_is_suspended_when_waiting_collects_no_further_acks() {
-        let (mut gathering, mut now) = after(3 * MS);
+        let (mut ack_batching, mut now) = after(3 * MS);
         let mut waits = 0;
         for _ in 0..10 * SUSPENSION {
-            while gathering.holds(now, 100, 900) {
-                now = gathering.until().expect("it waits");
+            while ack_batching.holds(now, 100, 900) {
+                now = ack_batching.until().expect("it waits");
                 waits += 1;
             }
-            gathering.proposed(now);
+            ack_batching.proposed(now);
             now += 3 * MS;
-            gathering.committed(now);
+            ack_batching.committed(now);
         }
         assert_eq!(waits, MISSES_MAX + 9, "one more try after each suspension");
     }

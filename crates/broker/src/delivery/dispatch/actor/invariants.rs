@@ -4,7 +4,8 @@ use quorate_model::invariant::{Violation, require};
 
 use super::DispatchLoop;
 
-/// An actor with more sessions and messages isn't checked, because its work would take quadratic time.
+/// An actor with more sessions and messages than this isn't checked. Each check visits all of them, so checking in
+/// every iteration would take quadratic time.
 const CHECKED_ENTRIES_MAX: usize = 128;
 
 impl DispatchLoop {

@@ -16,10 +16,12 @@ use crate::platform::limits::SETTLEMENT_TIMEOUT;
 #[derive(Clone, Default)]
 pub(in crate::delivery::dispatch) struct ActorLock(Arc<Mutex<()>>);
 
-/// Held by an actor, and by its settlement until that is queued for the log.
+/// Keeps the subscription's next actor from beginning. An actor holds it, and so does each of its settlements until
+/// that settlement has its place in the log.
 ///
-/// A settlement can outlive its actor. If it followed the next actor's first entry, that actor would deliver messages
-/// that the settlement has dead-lettered, and confirm their acknowledgements.
+/// A settlement can outlive its actor. If it entered the log after the next actor's first entry, the next actor
+/// wouldn't know of it. That actor would deliver messages that the settlement has made dead letters, and confirm their
+/// acks.
 #[derive(Clone)]
 pub(super) struct SettlementGuard {
     _held: Arc<OwnedMutexGuard<()>>,
@@ -31,7 +33,7 @@ impl ActorLock {
         SettlementGuard { _held: Arc::new(self.0.lock_owned().await) }
     }
 
-    /// Waits until the actors that have begun have ended.
+    /// Waits until the subscription's running actor has stopped, and its last settlement has its place in the log.
     pub(in crate::delivery::dispatch) async fn released(&self) {
         drop(self.0.lock().await);
     }
@@ -81,6 +83,7 @@ pub(super) async fn beside<T: Send + 'static>(
     spawn_scoped(work).await.unwrap_or_else(|error| Err(End::Refused(error.to_string())))
 }
 
+/// Turns the reply to an actor's command into an error, unless the command was accepted.
 pub(super) fn confirmed(reply: Reply) -> Result<(), End> {
     match reply {
         Reply::Subscription(Ok(_)) | Reply::CleanedUp(true) => Ok(()),

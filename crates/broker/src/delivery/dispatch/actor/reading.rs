@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::{DispatchLoop, End};
 
-/// The pause after a read that the tier has failed.
+/// The pause before the next try, after a read from the tier has failed.
 pub(super) const TIER_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl DispatchLoop {
@@ -20,7 +20,7 @@ impl DispatchLoop {
     pub(super) async fn read_ahead(&mut self) -> Result<bool, End> {
         self.read_retry_at.take_if(|at| *at <= Instant::now());
         match self.read_next().await {
-            // The actor keeps its leases, and takes their acknowledgements meanwhile.
+            // The actor doesn't end for this, so its leases stay valid and it still accepts their acks.
             Err(End::Read(error)) if error.reason() == Reason::TierUnavailable => {
                 self.read_retry_at = Some(Instant::now() + TIER_RETRY_PAUSE);
                 Ok(false)
@@ -40,17 +40,21 @@ impl DispatchLoop {
             let group = self.group.clone();
             self.dispatcher.delete(|offset| group.is_deleted(offset));
         }
+
         self.dispatcher.set_end(Lane::LOG, LanePosition::at(end));
         self.resume_lanes(end);
         if self.read_retry_at.is_some() {
             return Ok(false);
         }
+
         let Some(want) = self.dispatcher.wants() else { return Ok(false) };
         match want {
-            // A pause or a new filter may precede the unread messages, so the actor follows the map first.
+            // The new cluster map may have a pause or a filter from before the unread messages were published. So the
+            // actor applies that map before it reads them.
             NextRead::Lane { .. } if self.map.has_changed().unwrap_or(false) => Ok(true),
             NextRead::Lane { .. } if !self.filtering.is_usable() => Ok(false),
-            // A read ends the messages that the filter excludes, and the operator may be about to correct the filter.
+            // A paused subscription reads nothing. A read settles the messages that the filter excludes, and the
+            // operator may have paused in order to correct the filter.
             NextRead::Lane { .. } if self.is_paused_or_stopped() && !self.dispatcher.is_expiring() => Ok(false),
             NextRead::Lane { from, .. } if self.is_retry_in_tier(from) => {
                 self.dispatcher.offer(from.lane, from.place..from.place.next(), &[]);
@@ -86,10 +90,11 @@ impl DispatchLoop {
         self.is_stopped || self.dispatcher.is_paused()
     }
 
-    /// How many messages for which the filter fails may become dead letters in the next read. The read ends before a
-    /// further one. `None`: all of them are skipped.
+    /// How many messages for which the filter fails may become dead letters in the next read. The read stops at the
+    /// first such message beyond that number. `None` means that such messages are skipped instead.
     pub(super) fn capacity_for_failed_messages(&self) -> Option<usize> {
-        // A paused or stopped subscription reads only to find expired messages, and keeps every failed one.
+        // A paused or stopped subscription reads only to find expired messages. It must not settle a message for which
+        // the filter fails.
         if self.is_paused_or_stopped() {
             return Some(0);
         }
@@ -99,8 +104,8 @@ impl DispatchLoop {
         self.dispatcher.dead_letter_capacity().filter(|_| is_route)
     }
 
-    /// Whether a message waits for a retry, and has moved to the tier. Reading it would stop the later messages during
-    /// an outage of the store.
+    /// Whether a message waits for a retry, and has moved to the tier. Reading ahead skips such a message, because
+    /// during an outage of the object store its read would hold up all later messages.
     fn is_retry_in_tier(&self, position: Position) -> bool {
         self.dispatcher.has_retry(position) && position.offset() < self.group.records().local_start()
     }

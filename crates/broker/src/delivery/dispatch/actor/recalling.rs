@@ -1,4 +1,5 @@
-//! Tells sessions which of their deliveries are recalled, and which have lost their leases to a cancel.
+//! Tells sessions which of their deliveries they should return unstarted (a recall), and which have lost their leases
+//! because the message was cancelled.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,8 @@ impl DispatchLoop {
             match kind {
                 NoticeKind::Recall => recalled.entry(session).or_default().push(delivery),
                 NoticeKind::LeaseLost => {
-                    // The released SDKs already act on this outcome of an extension.
+                    // No extension was asked for. But the released SDKs already treat this result as the loss of a
+                    // lease.
                     let result = AckResult { delivery, action: AckKind::Extend, outcome: AckOutcome::LeaseLost };
                     self.notify(session, Event::AckResult(result));
                 }

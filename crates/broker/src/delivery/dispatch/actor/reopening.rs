@@ -1,4 +1,5 @@
-//! Delivers dead messages again: those whose letters have lost their destination, and a route's redriven ones.
+//! Delivers dead-lettered messages again in two cases: the subscription has lost its dead-letter policy before their
+//! letters were sent, or the dead letters of a route were redriven.
 
 use futures::FutureExt;
 use quorate_model::level::{CONTROLS_LEVEL, ENDS_LEVEL};
@@ -23,12 +24,12 @@ impl DispatchLoop {
     /// Makes the messages of the oldest unsent dead letters unsettled again, and then drops those letters. The
     /// subscription no longer has a dead-letter policy, so the letters would otherwise wait forever.
     pub(super) async fn reopen_dead_letters(&mut self, info: &SubscriptionInfo) -> Result<(), End> {
-        // A new feature level changes the cluster map, which triggers a retry.
+        // Below this feature level, the letters wait. A new level changes the cluster map, which triggers a retry.
         if self.map.borrow().writable_level() < CONTROLS_LEVEL || is_planted(Bug::LettersNotReopened) {
             return Ok(());
         }
 
-        // The other half of the limit stays free for new messages.
+        // Reopened messages may use half of the limit on unsettled messages. The other half stays free for new ones.
         let subscription = self.subscription;
         let retries_max = DispatchLimits::among(self.subscriptions).unsettled / 2;
         let retries = self.group.look(|machine| Some(machine.subscriptions().get(subscription)?.retries().len()));
@@ -70,8 +71,8 @@ impl DispatchLoop {
         Ok(())
     }
 
-    /// The numbers of the oldest unsent dead letters, each with its message. `None`: the message is gone, or was
-    /// skipped or has ended after a seek.
+    /// The numbers of the oldest unsent dead letters, each with the message to deliver again. The message is `None` if
+    /// it has been removed, if a seek has skipped it, or if it has ended again since a seek.
     async fn reopenable_letters(&mut self, info: &SubscriptionInfo) -> Result<Vec<(u32, Option<RedriveMessage>)>, End> {
         let offsets = self.group.look(|machine| {
             let state = machine.subscriptions().get(info.id)?;
@@ -96,7 +97,8 @@ impl DispatchLoop {
         Ok(letters)
     }
 
-    /// Whether a message has ended in another way since its dead letter. A seek keeps the unsent letters.
+    /// Whether a dead-lettered message has since been acknowledged or has expired. That is possible because a seek
+    /// makes the message unsettled again, but keeps its unsent letter.
     fn has_ended_anew(&self, position: Position) -> bool {
         let fate = self.group.look(|machine| machine.fate(self.subscription, Offset::ZERO, position, true));
         matches!(fate, Some(Fate::Ended(MessageEnd::Acknowledged | MessageEnd::Expired)))
@@ -111,12 +113,13 @@ impl DispatchLoop {
     }
 
     /// Applies a route's condition to its redriven messages, because the dispatcher delivers a retry without a filter.
-    /// Returns whether all messages are checked. Until then the route must get none.
+    /// Returns whether all of them have been checked. Until then, nothing may be delivered to the route.
     pub(super) async fn check_redriven(&mut self) -> Result<bool, End> {
         if self.unchecked_redrives.is_empty() {
             return Ok(true);
         }
-        // Only a delivery would clear these timers, and none follows until the check has ended.
+        // Otherwise only `deliver` clears these timers, and it doesn't run until the check has ended. A timer that has
+        // run out would wake the actor without a pause.
         self.memory_retry_at = None;
         if self.delivery_retry_at.take_if(|at| *at <= Instant::now()).is_some() {
             self.dispatcher.set_unreadable_before(Offset::ZERO);
@@ -142,8 +145,9 @@ impl DispatchLoop {
         Ok(self.unchecked_redrives.is_empty())
     }
 
-    /// Returns `false` if the condition fails for the message, which can't end now: the route is paused, or has too
-    /// many unsent dead letters.
+    /// Applies the route's condition to one redriven message, and settles the message if it is excluded. Returns
+    /// `false` if the message must be checked again later. That is so if the condition's evaluation fails, and the
+    /// message can't become a dead letter now, because the route is paused or has too many unsent letters.
     async fn check_redriven_message(&mut self, position: Position) -> Result<bool, End> {
         let offset = position.offset();
         if offset < self.log_start || self.group.first_kept(offset) != offset {

@@ -13,7 +13,8 @@ use super::{DispatchLoop, End, rules};
 use crate::delivery::dispatch::AckOutcome;
 
 impl DispatchLoop {
-    /// Resets the actor if a seek has moved the subscription since the last check.
+    /// Resets the actor if a seek has moved the subscription since the last check. Otherwise, passes the messages that
+    /// were redriven since then to the dispatcher.
     pub(super) fn follow_seeks(&mut self) -> Result<(), End> {
         let seeks = self.progress.borrow().seeks;
         if seeks == self.seeks {
@@ -50,7 +51,7 @@ impl DispatchLoop {
         self.dispatcher = dispatcher(info, &map, &state, self.clock.now_ms());
         self.delays = Delays::default();
         let time_ms = self.clock.time_of_day_ms();
-        self.sessions.values().for_each(|session| join(&mut self.dispatcher, &self.activity, session, time_ms));
+        self.sessions.values().for_each(|session| join(&mut self.dispatcher, &self.consumer_stats, session, time_ms));
         self.proposed = None;
         // The dropped settlement may have been committed before the seek, with dead letters.
         self.letters_at.get_or_insert_with(Instant::now);
@@ -73,8 +74,8 @@ pub(super) fn state(group: &RaftGroup, subscription: SubscriptionId) -> Result<(
     state.flatten().ok_or(End::Deleted)
 }
 
-/// Creates a dispatcher with nothing in flight; the actor updates its limits on every iteration. Lease ids start at a
-/// random value, to differ from those of an earlier actor in the same term.
+/// Creates a dispatcher with nothing in flight. Its limits are preliminary, because the actor updates them in every
+/// iteration. Lease ids start at a random value, to differ from those of an earlier actor in the same term.
 pub(super) fn dispatcher(
     info: &SubscriptionInfo,
     map: &ClusterMap,

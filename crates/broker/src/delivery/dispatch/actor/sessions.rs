@@ -48,7 +48,8 @@ impl Sessions {
         }
     }
 
-    /// Calls `taken` for each session with prefetched deliveries. It returns the last one that the application took.
+    /// Calls `taken` for each session with prefetched deliveries. `taken` returns the last lease that the session's
+    /// application has taken. Once that is the session's newest delivery, the session is no longer visited.
     pub(super) fn follow_prefetched(&mut self, mut taken: impl FnMut(&ConsumerSession) -> Option<LeaseId>) {
         self.prefetched.retain(|id, last| self.all.get(id).is_some_and(|session| taken(session) != Some(*last)));
     }

@@ -1,4 +1,5 @@
-//! Decides when the dispatcher's outcomes are proposed.
+//! Decides when the actor proposes a settlement: the log entry that records the acks, nacks and skips since the last
+//! one.
 
 use futures::FutureExt;
 use quorate_model::partition::subscription::Settlement;
@@ -12,7 +13,8 @@ impl DispatchLoop {
     pub(super) fn settle(&mut self) {
         let now = Instant::now();
         let in_flight = self.dispatcher.gauges().in_flight;
-        if self.proposed.is_some() || self.note_filter() || self.gathering.holds(now, self.waiters.len(), in_flight) {
+        if self.proposed.is_some() || self.note_filter() || self.ack_batching.holds(now, self.waiters.len(), in_flight)
+        {
             return;
         }
         let all = self.settle_all_at.is_some_and(|at| at <= now);
@@ -20,7 +22,7 @@ impl DispatchLoop {
             Some(settlement) => {
                 self.settle_all_at = None;
                 self.propose_settlement(settlement);
-                self.gathering.proposed(now);
+                self.ack_batching.proposed(now);
             }
             None if self.dispatcher.has_pending() => {
                 self.settle_all_at.get_or_insert(now + SETTLEMENT_PAUSE);

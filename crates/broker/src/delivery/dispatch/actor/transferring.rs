@@ -6,13 +6,14 @@ use super::proposing::confirmed;
 use super::{DispatchLoop, End};
 
 impl DispatchLoop {
-    /// Commits what is pending, and stores the leases. A transfer gets the queue, and forwards its commands later.
+    /// Commits the pending settlements, and stores the leases for the next leader. If a transfer of leadership waits
+    /// for this actor, it gets the command queue, and later forwards the queued acks to the new leader.
     pub(super) async fn transfer_leases(mut self) -> End {
         self.stop_waiting();
         self.has_kept_leases.store(true, Ordering::Release);
         if self.transfer.is_none() {
-            self.orders.close();
-            while let Ok(command) = self.orders.try_recv() {
+            self.commands.close();
+            while let Ok(command) = self.commands.try_recv() {
                 self.handle_command(command);
             }
         }
@@ -24,7 +25,7 @@ impl DispatchLoop {
         }
         if let Some(transfer) = self.transfer {
             // The transfer may have stopped waiting.
-            let _ = transfer.send(self.orders);
+            let _ = transfer.send(self.commands);
         }
         committed.err().unwrap_or(End::Transfer)
     }

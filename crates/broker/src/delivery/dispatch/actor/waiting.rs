@@ -9,7 +9,8 @@ use super::{DispatchLoop, End};
 use crate::delivery::dispatch::scanner::{Interest, WaitRegistration, Waiter, WakeState};
 
 impl DispatchLoop {
-    /// Begins to wait, if the partition has other subscriptions and only a new message can give the actor work.
+    /// Lets the scanner watch the log for this actor, if only a new message can give the actor work. A partition's only
+    /// subscription watches the log itself.
     pub(super) fn wait_at_scanner(&mut self) {
         let gauges = self.dispatcher.gauges();
         if self.subscriptions < 2 || gauges.reached_limit.is_some() || is_planted(Bug::FilterLostAtFailover) {
@@ -27,7 +28,7 @@ impl DispatchLoop {
         self.waiting = Some(self.siblings.scanner().wait(Waiter { subscription, generation, seen, interest, from }));
     }
 
-    /// Passes the messages that the scanner has skipped to the dispatcher.
+    /// Ends the wait at the scanner, and tells the dispatcher which messages the scanner has found unmatched meanwhile.
     pub(super) fn stop_waiting(&mut self) {
         if let Some((offsets, shared_end)) = self.waiting.take().map(WaitRegistration::end) {
             self.dispatcher.offer_unmatched(offsets, shared_end);
