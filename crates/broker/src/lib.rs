@@ -1,8 +1,9 @@
 //! The broker: everything between a protocol and a Raft group.
 //!
-//! A front end serves each request with a [`Session`], which carries the caller and checks permissions, quotas and
-//! draining. The server starts a [`node::BrokerNode`]. This crate decides nothing that lasts: every durable change is a
-//! command that a group replicates and the model applies.
+//! A front end, such as the gRPC or the Kafka server, serves each request with a [`Session`]. That carries the caller,
+//! checks permissions and quotas, and refuses work while the node shuts down. The server starts a [`node::BrokerNode`].
+//! This crate changes no durable state directly: every such change is a command that a Raft group replicates and the
+//! model applies.
 //!
 //! A module imports only modules that stand below it in this table. A row includes the submodules that have no row of
 //! their own. `cargo xtask verify` reads the order from here.

@@ -27,7 +27,7 @@ use crate::routing::router::{RouteError, Routing};
 pub(crate) struct Append {
     command: Bytes,
     header: BatchHeader,
-    /// `None`: the broker itself publishes the batch.
+    /// Set for a client's batch, and `None` if the broker itself publishes the batch.
     client: Option<ClientAppend>,
 }
 
@@ -41,15 +41,16 @@ struct ClientAppend {
 /// What an append does when it finds no leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnElection {
-    /// It waits for the election to end, if it may be forwarded. Later appends can overtake it.
+    /// The append waits for the election to end, unless its caller has asked for direct routing. Later appends can
+    /// overtake it meanwhile.
     Wait,
-    /// It fails. Appends enter the log in the order in which they are first polled.
+    /// The append fails. In return, appends enter the log in the order in which they are first polled.
     Fail,
 }
 
 impl Append {
-    /// A batch that a client publishes.
-    /// With a `scope`, its producer id is tracked apart from those of the broker and of other callers.
+    /// A batch that a client publishes. With a `scope`, which stands for the caller, the batch's producer id is tracked
+    /// separately from equal ids of the broker and of other callers.
     pub(crate) fn of_client(
         partition: &Partition,
         batch: &Checked<RecordBatch>,
@@ -65,7 +66,7 @@ impl Append {
         Self::measured(partition, batch, &command, arrived)
     }
 
-    /// The batch of a Kafka producer. Its producer id is tracked per `scope`.
+    /// The batch of a Kafka producer. Equal producer ids with different values of `scope` are tracked separately.
     pub(crate) fn of_kafka(
         partition: &Partition,
         batch: &Checked<RecordBatch>,
@@ -78,7 +79,7 @@ impl Append {
         Self::measured(partition, batch, &PartitionCommand::AppendKafka(append), arrived)
     }
 
-    /// The merged batches of several producers.
+    /// One batch that was merged from those of several producers. `parts` says which records belong to which producer.
     fn of_producers(
         partition: &Partition,
         batch: &Checked<RecordBatch>,
@@ -96,7 +97,8 @@ impl Append {
         Self { client, ..Self::of_command(command, *batch.header()) }
     }
 
-    /// A batch that the broker publishes: a dead letter, an audit event or the check of a half message.
+    /// A batch that the broker publishes: a dead letter, an audit event, or the question about an undecided half
+    /// message.
     pub(crate) fn of_broker(batch: &Checked<RecordBatch>, time_ms: u64) -> Self {
         Self::of_command(&PartitionCommand::Append { time_ms, batch: batch.bytes().clone() }, *batch.header())
     }
@@ -130,14 +132,15 @@ impl Cluster {
                     let pending = self.router.submit(partition.target(), command, routing, deadline).await?;
                     self.router.outcome(partition.group, pending).await
                 };
-                // Boxed, because it is twice as large as the other branch, and runs only once for many publishes.
+                // Boxed, because this future is twice as large as that of the other branch, and would enlarge every
+                // append. The allocation is cheap, because this branch runs only once for many merged publishes.
                 Box::pin(deadline.limit(committed)).await.map_err(|_| commit_unknown(partition))?
             }
         };
         self.finish_append(partition, reply, (header, client), routing)
     }
 
-    /// Converts the reply to an append, and counts the batch.
+    /// Converts the partition's reply to an append into its result, and counts a stored batch in the metrics.
     fn finish_append(
         &self,
         partition: &Partition,
@@ -159,7 +162,7 @@ impl Cluster {
         Ok(answer)
     }
 
-    /// Appends a batch of the broker's own, wherever the partition is led.
+    /// Appends a batch that the broker itself publishes. It is forwarded if another node leads the partition.
     pub(crate) async fn append_own(
         &self,
         partition: &Partition,

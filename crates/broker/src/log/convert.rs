@@ -25,7 +25,7 @@ pub fn record(message: v1::Message, now_ms: u64) -> Result<Record, ApiError> {
     let deliver_at_ms = message.deliver_at.map(invalid("deliver_at")).transpose()?;
     let expire_at_ms = message.expire_at.map(invalid("expire_at")).transpose()?;
     let options = DeliveryOptions {
-        // Saturates: such a priority is above the limit either way.
+        // A priority that doesn't fit into a byte becomes 255, which is above the limit too, and is refused later.
         priority: u8::try_from(message.priority).unwrap_or(u8::MAX),
         deliver_at_ms: deliver_at_ms.unwrap_or(0),
         expire_at_ms: expire_at_ms.map_or(0, |ms| ms.max(1)),

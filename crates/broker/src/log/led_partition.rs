@@ -17,14 +17,14 @@ use crate::platform::error::ApiError;
 use crate::platform::limits::GROUPS_AT_ONCE;
 use crate::routing::cluster::Cluster;
 
-/// Timeout of one command. A block may have 17 MiB.
+/// The timeout of one proposed command. It is long, because a command that copies messages may have 17 MiB.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout of one piece of work of a [`PartitionTask`].
 const WORK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A periodic task for each partition that this node leads. Work that fails is due again in the next period, at the
-/// leader of that time.
+/// A periodic task that visits each partition that this node leads. Failed work isn't retried at once: `due` finds it
+/// again in the next period, on the node that leads the partition then.
 pub(crate) struct PartitionTask<T> {
     pub(crate) name: &'static str,
     pub(crate) period: Duration,
@@ -112,13 +112,14 @@ impl<'a> LedPartition<'a> {
         (!self.cluster.env.is_time_uncertain()).then(|| self.cluster.env.wall_clock_ms())
     }
 
-    /// Whether the topic is a copy that lacks some of its subscriptions or positions.
+    /// Whether the topic is being mirrored or restored, and its first sync hasn't finished. It may then lack some of
+    /// its subscriptions, or their positions.
     pub(crate) fn is_partial_copy(&self) -> bool {
         self.map.imports.get(&self.id.topic).is_some_and(|import| !import.is_finished && import.synced_ms == 0)
     }
 
-    /// The time up to which appends may be purged. A new replica knows only the newest deduplication ids of the purged
-    /// log, so the others must have expired.
+    /// The append time up to which the log may be purged. A new replica gets only the newest deduplication ids with its
+    /// checkpoint, and the older ones from the log. So the log is kept until those older ids have expired.
     pub(crate) fn purgeable_until_ms(&self) -> u64 {
         let window_ms = self.map.deduplication_window_ms(self.id.topic).max(DEDUPLICATION_MS);
         let expired_ms = self.now_ms().map_or(0, |now_ms| now_ms.saturating_sub(window_ms));
@@ -131,7 +132,7 @@ impl<'a> LedPartition<'a> {
         self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &self.label()))
     }
 
-    /// Proposes a step. Fails unless it is accepted.
+    /// Proposes a step of the partition's cleanup. Fails unless the state machine accepts it.
     pub(crate) async fn propose(&self, step: CleanupStep) -> Result<(), ApiError> {
         match self.commit(&PartitionCommand::Cleanup(step), PROPOSAL_TIMEOUT).await? {
             Reply::CleanedUp(true) => Ok(()),
@@ -147,7 +148,8 @@ impl<'a> LedPartition<'a> {
         }
     }
 
-    /// The error for work that took too long. It is about leadership if the partition has lost its quorum.
+    /// The error for work that took too long. If the partition has lost its quorum, the error reports a missing leader,
+    /// which doesn't count as a failure of the task.
     pub(crate) fn timed_out(&self) -> ApiError {
         if self.group.has_working_leader() {
             ApiError::unanswered(Executed::Maybe)

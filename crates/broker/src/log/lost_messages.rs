@@ -1,8 +1,9 @@
 //! Counts the messages that subscriptions lose when retention moves the log start.
 //!
-//! A plain trim counts every offset that is unsettled in the log's own lane. That is wrong for messages with a priority
-//! or a delivery time, and for offsets without a message: deleted, aborted and compacted ones, and those of gaps. In
-//! these cases the leader counts, and proposes the result with the trim.
+//! A trim is the command that moves the log start. A plain trim counts each removed offset as lost if it is unsettled
+//! in the log's own lane, which tracks the messages without a priority or a delay. That is wrong for all other
+//! messages, and for offsets without a message: deleted, aborted and compacted ones, and those of gaps. In these cases
+//! the leader counts the lost messages, and proposes the result with the trim.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -24,8 +25,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most index rows that are read for one trim. Messages in further rows aren't counted.
 const ROWS_MAX: usize = 1_000_000;
 
-/// One subscription's count.
-struct Count {
+/// The count of the messages that one subscription loses in a trim.
+struct LossCount {
     state: SubscriptionState,
     /// The removed offsets that are unsettled in the log's own lane, in order.
     unsettled: Vec<Range<Offset>>,
@@ -45,7 +46,8 @@ impl LedPartition<'_> {
     }
 
     /// Begins the subscriptions that have no state in the partition yet, if an offset before `to` has no message. A
-    /// subscription that begins after the trim counts all offsets from its start to the log start as lost.
+    /// subscription that began only after the trim would count every offset from its start to the log start as a lost
+    /// message.
     pub(crate) async fn begin_subscriptions_before_trim(&self, to: Offset) -> Result<(), ApiError> {
         let map = self.cluster.map.current();
         let is_needed = self.look(|machine| !machine.is_importing() && lacks_messages(self.group, machine, to));
@@ -81,8 +83,9 @@ fn lacks_messages(group: &RaftGroup, machine: &PartitionMachine, to: Offset) -> 
     messages < to.get() - from.get()
 }
 
-/// The command that trims the log to `to`, and counts the lost messages. `None` if a plain trim counts them correctly.
-/// That includes a trim to the present log start, which removes the empty log segments that rewrites leave.
+/// The command that trims the log to `to`, with the number of messages that each subscription loses. Returns `None` if
+/// a plain trim counts them correctly. That includes a trim to the present log start, whose only purpose is to remove
+/// the empty log segments that rewrites leave.
 pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option<PartitionCommand>, ApiError> {
     let late = || ApiError::expired_while("the lost messages weren't counted in time");
     let is_needed = |machine: &PartitionMachine| {
@@ -92,17 +95,22 @@ pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option
     if group.look(is_needed) != Some(true) {
         return Ok(None);
     }
-    // An earlier trim may be in the log and not applied yet, which would void the count. This one removes nothing.
+
+    // An earlier trim may be in the log and not applied yet, which would make the count invalid. Committing a trim that
+    // removes nothing waits until the earlier entries are applied.
     let barrier = group.propose(PartitionCommand::TrimTo { offset: Offset::ZERO }.encode());
     let leaderless = || ApiError::no_leader("the partition");
     let unanswered = |_| if group.has_working_leader() { late() } else { leaderless() };
     timeout(STEP_TIMEOUT, barrier).await.map_err(unanswered)?.map_err(|_| leaderless())?;
+
     let seen = group.look(|machine| {
         let lanes: Vec<Lane> = machine.lanes().ends().map(|(lane, _)| lane).collect();
-        let counts: Vec<_> = machine.subscriptions().ids().filter_map(|id| Count::of(group, machine, id, to)).collect();
+        let counts: Vec<_> =
+            machine.subscriptions().ids().filter_map(|id| LossCount::of(group, machine, id, to)).collect();
         (machine.log_start(), lanes, counts)
     });
     let Some((from, lanes, mut counts)) = seen.filter(|(from, ..)| *from < to) else { return Ok(None) };
+
     let mut rows = 0;
     for lane in lanes {
         // A delayed lane is ordered by time, so removed messages can be anywhere in it.
@@ -124,11 +132,12 @@ pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option
             }
         }
     }
+
     let lost = counts.into_iter().map(|count| count.lost).collect();
     Ok(Some(PartitionCommand::Account(Accounting::Trim { removed: from..to, lost })))
 }
 
-impl Count {
+impl LossCount {
     /// Counts the unsettled messages before `to` as if all were delivered in log order.
     fn of(group: &RaftGroup, machine: &PartitionMachine, subscription: SubscriptionId, to: Offset) -> Option<Self> {
         let state = machine.subscriptions().get(subscription)?.clone();
@@ -138,13 +147,15 @@ impl Count {
         Some(Self { state, unsettled, lost })
     }
 
-    /// The position in a lane before which no message changes the count.
+    /// The position in a lane from which its rows must be read. No earlier message can change this subscription's
+    /// count.
     fn first_of_interest(&self, lane: Lane) -> LanePosition {
         let settled = self.state.lanes().get(&lane).filter(|_| self.unsettled.is_empty());
         settled.map_or(LanePosition::FIRST, |settled| settled.first_unsettled(LanePosition::FIRST))
     }
 
-    /// Counts a removed message by the state of its own lane, instead of the log's.
+    /// Corrects the count for a removed message with a priority or a delay. The message is lost if it is unsettled in
+    /// its own lane, whatever the log's own lane says about its offset.
     fn add(&mut self, position: Position) {
         let next = self.unsettled.partition_point(|range| range.end <= position.offset());
         let is_counted = self.unsettled.get(next).is_some_and(|range| range.contains(&position.offset()));

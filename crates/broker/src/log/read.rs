@@ -1,6 +1,7 @@
-//! Committed batches of one partition as a stream: out of this node's replica, or from the node that leads.
+//! Reads the committed batches of one partition as a stream, from this node's replica or from another node's.
 //!
-//! The log ends at its stable offset here, and the records of aborted Kafka transactions count as deleted.
+//! For these reads, the log ends at its stable offset, where the first open Kafka transaction begins. The records of
+//! aborted Kafka transactions count as deleted.
 
 pub(crate) mod filtering;
 pub(crate) mod offsets;
@@ -67,7 +68,8 @@ pub(crate) struct FetchOptions {
     pub(crate) stop_at_end: bool,
     /// Read beyond the stable offset. Only for the broker's own work: the records may yet be aborted.
     pub(crate) uncommitted: bool,
-    /// The compacted offset when the reader began. The fetch fails if it would miss a tombstone that was removed since.
+    /// Set for a reader that must see every deletion of a key: the offset up to which the log was compacted when it
+    /// began. The fetch fails if compaction has since removed a tombstone that the reader hasn't seen.
     pub(crate) seen_compacted: Option<Offset>,
     /// Bytes read from the log at a time.
     pub(crate) bytes_max: u64,
@@ -89,7 +91,7 @@ impl FetchOptions {
 /// A partition's batches from `start` on. The first one may begin before it.
 pub(crate) struct Fetch {
     pub(crate) start: Offset,
-    /// The partition's compacted offset.
+    /// The offset up to which the partition's log was compacted when the fetch began.
     pub(crate) compacted: Offset,
     pub(crate) content: BoxStream<'static, Result<Fetched, ApiError>>,
 }
@@ -98,8 +100,9 @@ pub(crate) struct Fetch {
 #[derive(Clone, Debug)]
 pub(crate) enum Fetched {
     Batch(StoredBatch),
-    /// These records were deleted. If compaction may have removed some, the second field is the compacted offset.
-    /// The flag is set if all records of the range belong to aborted transactions.
+    /// The records at these offsets were deleted. If compaction may have removed some of them, the second field is the
+    /// offset up to which the log is compacted, and otherwise 0. The third field is true if all of them belong to
+    /// aborted transactions.
     Deleted(Range<Offset>, Offset, bool),
     /// With `stop_at_end`: everything before this offset has been delivered. Nothing follows.
     End(Offset),
@@ -121,6 +124,7 @@ pub(crate) async fn local(group: RaftGroup, what: String, options: FetchOptions)
         }
         group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &what))?;
     }
+
     let progress = group.progress();
     let leadership = group.watch_leadership();
     let now = *progress.borrow();
@@ -128,6 +132,7 @@ pub(crate) async fn local(group: RaftGroup, what: String, options: FetchOptions)
     group
         .check_complete(if let Start::Last(_) = options.start { now.log_start } else { start })
         .map_err(|error| ApiError::from_read(error, &what))?;
+
     let stop = options.stop_at_end.then_some(options.end(&now).max(start.min(now.end)));
     let tail = LogTail {
         group,
@@ -152,7 +157,7 @@ pub(crate) async fn local(group: RaftGroup, what: String, options: FetchOptions)
     Ok(Fetch { start, compacted: now.compacted_offset, content: content.boxed() })
 }
 
-/// Reads through the node that leads.
+/// Reads from the replica on another node.
 pub(crate) async fn remote(
     node: NodeId,
     mut client: PeerClient,
@@ -197,11 +202,13 @@ async fn resolve(group: &RaftGroup, now: &Progress, what: &str, options: &FetchO
             let found = group.offset_for_time(ms).await.map_err(|error| ApiError::from_read(error, what))?;
             Ok(found.clamp(now.log_start, end))
         }
-        // A watch that resumes in a gap has seen changes that a restore has undone.
+        // A restore skips the offsets of the records that it has lost. A watch that resumes within that gap has seen
+        // changes that no longer exist.
         Start::Offset(offset) if options.seen_compacted.is_some() && is_in_gap(group, now, offset) => {
             Err(ApiError::other_history(what))
         }
-        // A reader in a pending gap was ahead of a restored log. It waits for the next record.
+        // An offset between the log's end and the next append's offset comes from a reader that was ahead of a restored
+        // log. That reader waits for the next record.
         Start::Offset(offset) if (now.log_start..=now.append_offset).contains(&offset) => Ok(offset),
         // This replica may lag behind the one that the reader used before, so the record will arrive.
         Start::Offset(offset) if offset > now.end && options.consistency == Consistency::Local => Ok(offset),
@@ -224,17 +231,18 @@ struct LogTail {
     leadership: watch::Receiver<Leadership>,
     /// The next offset to deliver.
     next: Offset,
-    /// Where to end.
+    /// The offset at which the fetch ends; `None` if it waits for new records.
     stop: Option<Offset>,
-    /// Read, not yet delivered.
+    /// The batches that have been read from the log, and not delivered yet.
     ready: VecDeque<StoredBatch>,
     /// Undelivered parts of a batch that was split around deleted messages.
     left: VecDeque<Fetched>,
-    /// The read-ahead reservation for `ready`, and the stream's permit to hold one.
+    /// The memory that is reserved for `ready`. A stream also needs a permit, because only a few of its partitions may
+    /// hold a reservation at a time.
     ahead: Option<(Ahead, Option<OwnedSemaphorePermit>)>,
     /// The memory that a stream's last read has needed.
     needed_bytes: usize,
-    /// The memory of the next message, while it doesn't fit.
+    /// Set while the next message alone is too large for the free memory: the memory that it needs.
     message_bytes: Option<usize>,
     options: FetchOptions,
     ended: bool,
@@ -252,15 +260,16 @@ impl LogTail {
         Some(item)
     }
 
-    /// Handles a gap that compaction may have left. The record that replaced it may lie beyond the reader's end, and a
-    /// tombstone in it may be the only sign that a key was deleted.
+    /// Handles a range of deleted records that compaction may have removed. The record that has replaced one of them
+    /// may lie beyond `stop`, so the fetch is extended to the end of the compacted log. Fails if the range may have
+    /// held a tombstone, which was the reader's only sign that a key was deleted.
     fn check_compaction(&mut self, item: Fetched) -> Result<Fetched, ApiError> {
         let Fetched::Deleted(gap, ..) = &item else { return Ok(item) };
         let is_aborted = self.group.without_aborted(vec![gap.clone()]).is_empty();
         if !self.group.has_blocks() {
             return Ok(Fetched::Deleted(gap.clone(), Offset::ZERO, is_aborted));
         }
-        // Progress is published after readers have switched to the copies.
+        // Ask the state machine, because `progress` is updated only after reads have switched to the compacted log.
         let looked = self.group.look(|it| (it.rewrites().compacted_offset(), it.rewrites().tombstone_floor()));
         let (compacted, floor) = looked.unwrap_or_default();
         let compacted = if gap.start < compacted && !is_planted(Bug::ReadEndFixed) { compacted } else { Offset::ZERO };
@@ -283,6 +292,7 @@ impl LogTail {
             if self.options.draining.is_cancelled() {
                 return Err(ApiError::draining());
             }
+
             if let Some(after_gap) = self.ready.front().map(|it| it.base_offset).filter(|base| *base > self.next) {
                 self.check_retained()?;
                 return Ok(gap(std::mem::replace(&mut self.next, after_gap)..after_gap));
@@ -302,6 +312,7 @@ impl LogTail {
                 }
                 continue;
             }
+
             self.ahead = None;
             self.wait_for_records().await?;
             let next = self.next;
@@ -378,7 +389,7 @@ impl LogTail {
         self.group.check_complete(self.next).map_err(|error| ApiError::from_read(error, &self.what))
     }
 
-    /// Fails if this replica no longer leads. It may be cut off from its group, and a reader would wait for ever.
+    /// Fails if this replica no longer leads. It may be cut off from its Raft group, and a reader would wait for ever.
     fn still_leading(&mut self) -> Result<(), ApiError> {
         let now = *self.leadership.borrow_and_update();
         if now.is_self {

@@ -43,7 +43,8 @@ pub(crate) struct TopicRules<'a> {
     delay_limit: Option<DelayLimit>,
 }
 
-/// The rules for a request whose messages [`TopicRules::screen`] has seen. The remaining checks need no waiting.
+/// The rules for a request whose messages have been through [`TopicRules::screen`]. The remaining checks are
+/// synchronous.
 pub(crate) struct ScreenedRules<'a>(&'a TopicRules<'a>);
 
 #[derive(Clone, Copy)]
@@ -52,7 +53,8 @@ struct DelayLimit {
     age_ms: u64,
 }
 
-/// The messages of one batch or transaction whose delay exceeds their topic's retention.
+/// Counts the messages of one batch or transaction whose delay exceeds their topic's retention, and decides whether the
+/// request is refused for them.
 #[derive(Default)]
 pub(crate) struct LongDelays {
     messages: u64,
@@ -76,7 +78,8 @@ impl<'a> TopicRules<'a> {
         Self { origin, map, topic, name, max_message_bytes, has_tier, is_compacted, delay_limit: None }
     }
 
-    /// Finds the limit for delays. Call this before checking messages that are due by `latest_ms`.
+    /// Looks up the topic's retention, which limits delays. Call this before checking messages, with the latest
+    /// delivery time of any of them.
     pub(crate) async fn limit_delays(&mut self, cluster: &Cluster, latest_ms: u64) {
         if latest_ms == 0 || self.effect(Rule::Delay) == Effect::None {
             return;
@@ -95,8 +98,9 @@ impl<'a> TopicRules<'a> {
         self.delay_limit = age_ms.map(|age_ms| DelayLimit { now_ms: cluster.env.wall_clock_ms(), age_ms });
     }
 
-    /// Does the part of the checks of single messages that may wait: finds the limit for delays, and replaces each
-    /// message that doesn't match the topic's schema by its error. Pass the others to [`ScreenedRules::accept`].
+    /// Does those checks of single messages that may have to wait: it finds the limit for delays, and replaces each
+    /// message that doesn't match the topic's schema by its error. Pass the remaining messages to
+    /// [`ScreenedRules::accept`].
     pub(crate) async fn screen<M: AsRef<Record>>(
         &mut self,
         cluster: &Cluster,
@@ -124,7 +128,8 @@ impl<'a> TopicRules<'a> {
         Err(ApiError::internal(format!("messages of the origin {:?} weren't checked; this is a bug", self.origin)))
     }
 
-    /// Changes a message where a rule says so.
+    /// Changes a message to fit the rules whose effect is `Adapt`: in a topic with a tier, the message loses its
+    /// priority.
     pub(crate) fn adapted(&self, mut record: Record) -> Record {
         if self.has_tier && self.effect(Rule::Tier) == Effect::Adapt {
             record.options.priority = DeliveryOptions::default().priority;
@@ -132,8 +137,8 @@ impl<'a> TopicRules<'a> {
         record
     }
 
-    /// Checks a message against each rule that refuses it alone, except its schema. `partition` is its partition,
-    /// unless the broker chooses that by the key.
+    /// Checks a message against each rule that can refuse a single message, except the schema. `partition` is where the
+    /// message will be stored, or `None` if the broker chooses that by the key.
     pub(crate) fn check(&self, record: &Record, partition: Option<&Partition>) -> Result<(), ApiError> {
         for rule in Rule::ALL {
             if !self.refuses(rule) {
@@ -145,7 +150,7 @@ impl<'a> TopicRules<'a> {
                 Rule::Tier => check_for_tier(record)?,
                 Rule::Compaction => check_for_compaction(record)?,
                 Rule::KeyPlacement => partition.map_or(Ok(()), |partition| check_placement(record, partition))?,
-                // Validation is costly, and waits for its turn: see `violations`.
+                // Schema validation is costly and asynchronous, so `violations` does it.
                 Rule::Schema => {}
             }
         }
@@ -181,7 +186,7 @@ impl<'a> TopicRules<'a> {
     }
 
     /// Checks a batch that its parser has accepted. Decodes it only if a rule of this topic needs its records.
-    /// `can_retry_rest` is that of [`LongDelays::check`].
+    /// `can_retry_rest` says whether the client expects a refusal for a long delay; see [`LongDelays::check`].
     pub(crate) async fn check_batch(
         mut self,
         cluster: &Cluster,
@@ -197,16 +202,18 @@ impl<'a> TopicRules<'a> {
             // The validators decode a batch within their own limit on memory.
             Rule::Schema => false,
         };
+
         let mut delays = LongDelays::default();
         if Rule::ALL.into_iter().any(needs_records) {
             let mut records = batch.records()?;
             let latest_ms = records.iter().map(|record| record.options.deliver_at_ms).max().unwrap_or(0);
             if latest_ms > 0 {
-                // Decoded records aren't kept during a wait: no budget counts them.
+                // Drop the decoded records before a possible wait, because no memory limit counts them.
                 drop(records);
                 self.limit_delays(cluster, latest_ms).await;
                 records = batch.records()?;
             }
+
             records.iter().for_each(|record| delays.add(&self, record));
             delays.check(can_retry_rest)?;
             let faults = records.iter().map(|record| self.check(record, Some(partition)).err()).enumerate();
@@ -221,6 +228,7 @@ impl<'a> TopicRules<'a> {
             }
             self.report_misplaced_keys(cluster, &records, partition.id.index, partition.count);
         }
+
         if self.refuses(Rule::Schema) {
             cluster.schemas.check_batch(&self.map, self.name.as_str(), &batch).await?;
         }
@@ -228,8 +236,9 @@ impl<'a> TopicRules<'a> {
         Ok(Checked(batch))
     }
 
-    /// Counts and logs the messages for partition `index` of `count` that were placed by the Base64 of a binary key.
-    /// They are accepted, because released SDKs place them so.
+    /// Counts and logs the messages with a binary key that aren't in their key's partition, because their publisher
+    /// hashed the key's Base64 text instead of its bytes. They are accepted, because released SDKs do that. The
+    /// `records` go to partition `index` of `count`.
     pub(crate) fn report_misplaced_keys(&self, cluster: &Cluster, records: &[Record], index: u32, count: u32) {
         static LOGGED: LazyLock<Repeats> = LazyLock::new(Repeats::default);
         if !self.refuses(Rule::KeyPlacement) {
@@ -290,7 +299,8 @@ impl<'a> TopicRules<'a> {
 }
 
 impl ScreenedRules<'_> {
-    /// Checks a message against the remaining rules. `partition` is that of [`TopicRules::check`].
+    /// Checks a message against the remaining rules. `partition` is where the message will be stored, or `None` if the
+    /// broker chooses that by the key.
     pub(crate) fn accept(&self, record: Record, partition: Option<&Partition>) -> Result<Checked<Record>, ApiError> {
         self.0.check(&record, partition)?;
         Ok(Checked(record))
@@ -309,7 +319,7 @@ impl LongDelays {
         self.messages += 1;
     }
 
-    /// Adds the request's acks, which a refusal would lose like valid messages.
+    /// Counts a transaction's acks like valid messages, because a refusal would lose them too.
     pub(crate) fn add_acks(&mut self, acks: usize) {
         self.messages += acks as u64;
     }
@@ -318,8 +328,9 @@ impl LongDelays {
         self.too_long > 0
     }
 
-    /// Refuses the request for a long delay, unless its valid messages would then be lost: a released client doesn't
-    /// expect the refusal. `can_retry_rest` is true for a client that does.
+    /// Refuses the request if it has a message with too long a delay. `can_retry_rest` says that the client expects
+    /// such a refusal, and sends its valid messages again. A released client would lose them, so its request is refused
+    /// only if it has none.
     pub(crate) fn check(&self, can_retry_rest: bool) -> Result<(), ApiError> {
         let error = self.first_error.as_ref().filter(|_| can_retry_rest || self.too_long == self.messages);
         error.cloned().map_or(Ok(()), Err)
@@ -368,7 +379,7 @@ fn check_placement(record: &Record, partition: &Partition) -> Result<(), ApiErro
     let Some(index) = partition_for_record(topic, record, partition.count).filter(|_| !key.is_empty()) else {
         return Ok(());
     };
-    // An SDK hashes the Base64 of a binary key.
+    // Also accept the partition of the key's Base64 text, which is what an SDK hashes for a binary key.
     if index == partition.id.index || topic.partition_for_key(key, partition.count) == partition.id.index {
         return Ok(());
     }

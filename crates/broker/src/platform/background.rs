@@ -49,7 +49,8 @@ pub(crate) enum Next {
     Never,
 }
 
-/// When a task of [`Background::follow`] makes its next pass. A change since the start of the last pass counts too.
+/// When a task of [`Background::follow`] makes its next pass. A change that happened during the last pass wakes the
+/// task at once, so none is missed.
 pub(crate) enum Wake {
     At(Instant),
     OnChange,
@@ -58,7 +59,7 @@ pub(crate) enum Wake {
     Never,
 }
 
-/// Pauses between attempts that double, from the start of a range up to its end.
+/// The pauses between attempts. The first is the start of a range, and each further one doubles, up to the range's end.
 pub(crate) struct Pauses {
     range: Range<Duration>,
     backoff: ExponentialBackoff,
@@ -70,7 +71,7 @@ pub struct Background {
     tracker: TaskTracker,
     alarm: FailureSignal,
     failures: Arc<Failures>,
-    /// `None`: the caller's runtime.
+    /// The runtime on which tasks run; `None` stands for the runtime of the code that starts them.
     runtime: Option<Handle>,
     stop: CancellationToken,
 }
@@ -92,7 +93,7 @@ impl Next {
 }
 
 impl Wake {
-    /// Waits for a change. While the task `has_work`, it waits for at most `pause`.
+    /// Wakes the task at the next change. If it `has_work`, it is also woken after `pause`.
     pub(crate) fn polling_if(has_work: bool, pause: Duration) -> Self {
         if has_work { Self::OnChangeOrAt(Instant::now() + pause) } else { Self::OnChange }
     }
@@ -168,7 +169,8 @@ impl Background {
         self.start(name, guarded.boxed());
     }
 
-    /// Runs a worker that its owner replaces when it has ended. After a panic, it ends only after a pause.
+    /// Runs a worker that isn't restarted here, because its owner starts another when it has ended. After a panic, the
+    /// worker ends only after a pause, so that a repeated panic can't become a busy loop.
     pub(crate) fn spawn_worker(&self, name: &'static str, work: BoxFuture<'static, ()>) -> JoinHandle<()> {
         let guarded = async move {
             if panic_of(work).await.is_some() {
@@ -178,7 +180,8 @@ impl Background {
         self.start(name, guarded.boxed())
     }
 
-    /// Runs `pass` once in each period, and less often while it fails. A panic resets its state.
+    /// Runs `pass` once in each period, and less often while it fails. Each pass gets the state `S` that the previous
+    /// one has left. After a panic, that state is the default again.
     pub fn every<C, S>(
         &self,
         name: &'static str,
@@ -273,19 +276,21 @@ impl Background {
     }
 }
 
-/// Reports the result of the calling task's attempt for a subject, such as a partition. Success ends its failure.
+/// Reports the result of the calling task's attempt for a subject, such as a partition. A success clears the earlier
+/// failures of that subject.
 pub fn report<T>(subject: impl Display, result: &Result<T, ApiError>) {
     let cause = result.as_ref().err().filter(|error| is_failure(error)).map(ApiError::message);
     report_cause(&subject, cause);
 }
 
-/// Like [`report`], for a task with errors of another type. `None`: the attempt has succeeded.
+/// Like [`report`], for a task with errors of another type. `cause` is the error's text, or `None` for a success.
 pub(crate) fn report_cause(subject: &dyn Display, cause: Option<&str>) {
-    // A request that shares code with a task returns the error to its caller instead.
+    // Outside a background task, this does nothing: a request that runs the same code returns the error to its caller.
     _ = TASK.try_with(|task| task.failures.note(task.name, subject, cause));
 }
 
-/// Whether an error needs an operator if it lasts. The others end by themselves, or have a finding of their own.
+/// Whether an error needs an operator if it lasts. Other errors end by themselves, as an election does, or have a
+/// finding of their own in `quorate diagnose`.
 pub(crate) fn is_failure(error: &ApiError) -> bool {
     !error.is_about_leadership()
         && !matches!(error.reason(), Reason::Draining | Reason::NotYetSupported | Reason::QueueFull)
@@ -300,13 +305,13 @@ pub(crate) async fn attempt(subject: impl Display, timeout: Duration, work: Atte
     }
 }
 
-/// Calls `work` for one of the calling task's subjects. `None`: it has panicked, which is counted.
+/// Calls `work` for one of the calling task's subjects. If it panics, this counts the panic and returns `None`.
 pub(crate) fn catching<T>(work: impl FnOnce() -> T) -> Option<T> {
     std::panic::catch_unwind(AssertUnwindSafe(work)).map_err(|panic| note_panic(&*panic)).ok()
 }
 
-/// Spawns a part of a request or of another task, which ends with it. Its owner sees a panic as a closed channel or as
-/// an error of the handle.
+/// Spawns a short-lived part of a request or of another task. It has no name and isn't restarted. Its owner sees a
+/// panic as a closed channel, or as an error of the handle.
 pub(crate) fn spawn_scoped<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     spawn_scoped_on(&Handle::current(), work)
 }
@@ -320,6 +325,7 @@ pub(crate) fn spawn_scoped_on<T: Send + 'static>(
     runtime.spawn(work)
 }
 
+/// Runs the future that `make` returns, and after each panic a new one, until one ends normally.
 fn restarting(make: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut pauses = Pauses::new(RESTART_PAUSE..PAUSE_MAX);

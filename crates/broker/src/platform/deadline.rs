@@ -34,15 +34,15 @@ impl Deadline {
         Self(Instant::now() + time)
     }
 
-    /// The earlier of `time` from now and the deadline of the request that this task serves. For nested work that must
-    /// leave time to report its outcome.
+    /// The earlier of `time` from now and the deadline of the request that this task serves. It is for nested work that
+    /// isn't given the request's deadline, but must end in time for the response.
     pub(crate) fn of_request_or(time: Duration) -> Self {
         CURRENT.try_with(|request| request.within(time)).unwrap_or_else(|_| Self::after(time))
     }
 
     /// Runs `work` with this as the task's request deadline.
     ///
-    /// It is no `async fn`, whose future would have room for `work` twice.
+    /// This isn't an `async fn`, because the future of one would store `work` twice.
     pub(crate) fn answer<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, work)
     }

@@ -72,7 +72,8 @@ impl ApiError {
         self
     }
 
-    /// Appends a remark to the message. A status that another protocol defines stays as it is.
+    /// Appends a remark to the message. An error that is sent as another protocol's status ([`Self::sent_as`]) isn't
+    /// changed.
     pub(crate) fn with_note(self, note: &str) -> Self {
         if self.received.as_ref().is_some_and(|status| reason_of(status) != Some(self.reason)) {
             return self;
@@ -80,7 +81,8 @@ impl ApiError {
         Self { message: format!("{}; {note}", self.message), received: None, ..self }
     }
 
-    /// Gives another name to the field with which the message begins. Any other error stays as it is.
+    /// Renames the request field that the error is about, in its message and its metadata. An error whose message
+    /// doesn't begin with a field's name isn't changed.
     pub(crate) fn with_field_renamed(self, field: &str) -> Self {
         let rest = self.fact("field").and_then(|old| self.message.strip_prefix(old));
         let Some(message) = rest.map(|rest| format!("{field}{rest}")) else { return self };
@@ -186,7 +188,8 @@ impl ApiError {
     }
 }
 
-/// Errors that the node detects, as opposed to the model.
+/// Errors that the node detects, as opposed to the model. A parameter `what` names a partition or another Raft group in
+/// the message, as in `orders/0`.
 impl ApiError {
     /// A topic that doesn't exist.
     pub fn topic_not_found(topic: &(impl ToString + ?Sized)) -> Self {
@@ -258,8 +261,8 @@ impl ApiError {
         Self::new(Reason::NoLeader, format!("{what} has no leader at the moment; an election may be under way"))
     }
 
-    /// The command needs a higher feature level than the cluster has. A node that holds the upgrade registers the
-    /// lower level, so the map can't tell it from an older node.
+    /// The command needs a higher feature level than the cluster has. A node with `cluster.hold_upgrade` registers the
+    /// lower level, so the message can't say which nodes run an older version and which only hold the upgrade.
     pub fn not_yet_supported(level: u32, map: &ClusterMap) -> Self {
         let older = map.nodes.iter().filter(|(_, info)| info.level < level);
         let older = older.map(|(node, _)| node.to_string()).collect::<Vec<_>>().join(",");
@@ -297,8 +300,8 @@ impl ApiError {
         Self::new(reason, format!("the request can't be read: {}", status.message()))
     }
 
-    /// Converts the failure of a call to another node. One that is unreachable or shutting down counts as a missing
-    /// leader, because `DRAINING` would tell the client to leave this node.
+    /// Converts the failure of a call to another node. A node that is unreachable or shutting down counts as a missing
+    /// leader. Passing on its `DRAINING` would tell the client to leave this node instead.
     pub(crate) fn from_peer(node: NodeId, status: &Status) -> Self {
         match reason_of(status) {
             Some(Reason::Draining) => Self::new(Reason::NoLeader, format!("node {node} is shutting down")),
@@ -307,8 +310,8 @@ impl ApiError {
         }
     }
 
-    /// Like [`Self::from_peer`] for a call that changes something: without an answer it may have been executed, and
-    /// must not be retried.
+    /// Like [`Self::from_peer`], for a call that changes something. If the node doesn't answer, the call may have been
+    /// executed, so it must not be retried.
     pub(crate) fn lost(node: NodeId, status: &Status) -> Self {
         match reason_of(status) {
             Some(_) => Self::from_peer(node, status),
@@ -359,7 +362,8 @@ impl ApiError {
         Self::new(Reason::CompactedPast, format!("{what} was restored since the watch began; begin a new watch"))
     }
 
-    /// A reader at `offset` would miss tombstones before `floor`.
+    /// The error for a reader at `offset` that would miss deletions, because compaction has removed the tombstones
+    /// before `floor`.
     pub(crate) fn compacted_past(what: &str, offset: Offset, floor: Offset) -> Self {
         let text =
             format!("{what}: compaction has removed tombstones before offset {floor}, and the reader is at {offset}");
@@ -388,12 +392,12 @@ impl ApiError {
         Self::new(reason, format!("{what}: {error}"))
     }
 
-    /// Whether a retry, later or at another replica, may succeed.
+    /// Whether the error says that there is no leader, or that another node leads. A retry may then succeed.
     pub fn is_about_leadership(&self) -> bool {
         matches!(self.reason, Reason::NotLeader | Reason::NoLeader)
     }
 
-    /// Whether another replica may answer where this one can't.
+    /// Whether a read that has failed with this error at one node may succeed at another.
     pub(crate) fn is_about_replicas(&self) -> bool {
         self.is_about_leadership() || self.reason == Reason::NoReplica
     }

@@ -11,9 +11,9 @@ use tracing::error;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}: {detail}")]
 pub struct NodeFailure {
-    /// The entry of the error table; `quorate explain` says more.
+    /// The failure's entry in the table of errors, which `quorate explain` prints.
     pub reason: Reason,
-    /// What happened.
+    /// A description of the failure for the operator.
     pub detail: String,
 }
 
@@ -58,7 +58,7 @@ const OTHER_CLUSTER: &str = "belongs to another cluster, which has the same name
 const CORRUPTION: [&str; 5] =
     ["the database is corrupt", "is malformed", "has a hole", "durable entries were lost", "has no segment"];
 
-/// Receives fatal failures from any part of the node. The first one wins.
+/// Receives fatal failures from any part of the node. All are logged, but watchers see only the first.
 #[derive(Clone)]
 pub(crate) struct FailureSignal {
     raised: std::sync::Arc<watch::Sender<Option<NodeFailure>>>,

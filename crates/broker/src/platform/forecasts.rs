@@ -13,13 +13,15 @@ use quorate_model::forecast::{BacklogForecast, BacklogSample, BacklogTrend, Disk
 use quorate_model::{GroupId, PartitionId, Retention, SubscriptionId};
 use tokio::time::Instant;
 
-/// Most trends of subscriptions, and of groups. One takes up to 4 KiB. Further backlogs have no forecast.
+/// The most trends that a node keeps for subscriptions, and again for consumer groups. A trend takes up to 4 KiB.
+/// Further backlogs have no forecast.
 const TRENDS_MAX: usize = 5_000;
 
-/// A fifth of the trends is reserved for backlogs that have used this share of their retention.
+/// A backlog is at risk once its oldest message has used this fraction of its retention. A fifth of [`TRENDS_MAX`] is
+/// reserved for such backlogs.
 const AT_RISK_SHARE: f64 = 0.25;
 
-/// Losses are reported until there has been none for this long. The alert uses the same.
+/// A loss of messages is reported until no more have been lost for this long. The alert on losses uses the same time.
 const LOSS_REPORTED_FOR: Duration = Duration::from_secs(15 * 60);
 
 /// A subscription in one partition.
@@ -28,14 +30,16 @@ pub(crate) type Pair = (GroupId, SubscriptionId);
 #[derive(Default)]
 pub(crate) struct Forecasts {
     pub(crate) subscriptions: Trends<Pair>,
-    /// By the name of the consumer group.
+    /// The trends of consumer groups, by the group's name and the partition.
     pub(crate) groups: Trends<(String, PartitionId)>,
     disk: Mutex<DiskTrend>,
-    /// Followers keep these too, so that a new leader reports them.
+    /// The recent losses of subscriptions. Followers keep them too, so that a new leader goes on reporting them.
     pub(crate) losses: Losses<Pair>,
-    /// A running group commits an offset after the log start within seconds, which would hide its loss.
+    /// The recent losses of consumer groups. They must be remembered, because a running group commits an offset beyond
+    /// the log start within seconds, after which its offsets no longer show the loss.
     pub(crate) group_losses: Losses<(String, PartitionId)>,
-    /// The aborted or deleted offsets that follow a group's committed one. Removing them is no loss.
+    /// For each consumer group and partition, the aborted or deleted offsets that directly follow the committed offset.
+    /// If retention removes these, the group loses nothing.
     unreadable: Mutex<BTreeMap<(String, PartitionId), Range<u64>>>,
     pub(crate) uncommitted: uncommitted::Uncommitted,
 }
@@ -43,7 +47,7 @@ pub(crate) struct Forecasts {
 /// The messages that retention has lately removed unread.
 pub(crate) struct Losses<K>(Mutex<BTreeMap<K, Loss>>);
 
-/// The trends of those that have had a backlog in the last hour.
+/// The trend of each subscription or consumer group `K` that has had a backlog in the last hour.
 pub(crate) struct Trends<K> {
     all: Mutex<BTreeMap<K, BacklogTrend>>,
     started: Instant,
@@ -53,12 +57,13 @@ pub(crate) struct Trends<K> {
 pub(crate) struct Loss {
     pub(crate) messages: u64,
     pub(crate) last_at: Instant,
-    /// The topic's retention then.
+    /// The topic's retention at the time of the loss.
     pub(crate) retention: Retention,
 }
 
 impl Loss {
-    /// Whether the loss is still reported: it is recent, and its partition exists and keeps its messages no longer now.
+    /// Whether the loss is still reported: it is recent, its partition still exists, and the retention hasn't been
+    /// lengthened since. `retention_now` is `None` for a partition that is gone.
     pub(crate) fn is_reported(&self, retention_now: Option<Retention>) -> bool {
         self.last_at.elapsed() < LOSS_REPORTED_FOR
             && retention_now.is_some_and(|now| !self.retention.is_stricter_than(&now))
@@ -74,7 +79,7 @@ impl Forecasts {
         self.unreadable.lock()
     }
 
-    /// The offsets that retention has removed before a group committed them.
+    /// The number of offsets that retention has removed before a consumer group committed them.
     pub(crate) fn lost_offsets(&self, key: &(String, PartitionId), committed: u64, log_start: u64) -> u64 {
         let unread = self.unreadable().get(key).filter(|it| it.contains(&committed)).map_or(committed, |it| it.end);
         log_start.saturating_sub(unread)
@@ -92,13 +97,13 @@ impl<K: Ord> Losses<K> {
         self.0.lock().insert(key, Loss { messages, last_at: Instant::now(), retention });
     }
 
-    /// Forgets old losses, and those whose partition is gone or keeps its messages longer now.
+    /// Forgets the losses that are no longer reported; see [`Loss::is_reported`].
     pub(crate) fn expire(&self, retention_of: impl Fn(&K) -> Option<Retention>) {
         self.0.lock().retain(|key, loss| loss.is_reported(retention_of(key)));
     }
 
-    /// Takes a loss that another replica knows, if it has more messages. A repetition changes nothing, so that replicas
-    /// can't prolong a report by sending it back and forth.
+    /// Adopts a loss that another replica has sent, if it is new here or counts more messages. A repetition changes
+    /// nothing, so that replicas can't prolong a report by sending it back and forth.
     pub(crate) fn merge(&self, key: K, loss: Loss) {
         let mut all = self.0.lock();
         let known = all.entry(key).or_insert(loss);

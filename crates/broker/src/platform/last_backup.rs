@@ -14,13 +14,13 @@ pub(crate) const ALERT_AFTER_MS: u64 = 25 * 3_600_000;
 /// The content of the document, as JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastBackup {
-    /// The time of the newest run, in ms since 1970.
+    /// The time of the newest backup run, in ms since 1970.
     time_ms: u64,
     /// The time of the newest complete run, or of the first run if none was complete.
     pub(crate) complete_ms: u64,
-    /// The partitions that the newest run couldn't read.
+    /// The number of partitions that the newest run couldn't read.
     pub(crate) incomplete_partitions: u64,
-    /// The age of `complete_ms` from which the backup is late; 0: never.
+    /// The backup is reported as late once `complete_ms` is this long ago. With 0, it is never late.
     pub(crate) alert_after_ms: u64,
 }
 
@@ -29,7 +29,8 @@ impl LastBackup {
         serde_json::from_slice(&map.catalog.get(Kind::Topic, DOCUMENT)?.bytes).ok()
     }
 
-    /// Adds a run. Backups to several locations may report out of order.
+    /// Returns the record `last`, updated with a backup run. The run may be older than the recorded one, because
+    /// backups to several locations report independently.
     pub(crate) fn with(last: Option<Self>, run: v1::RecordBackupRequest, now_ms: u64) -> Self {
         let time_ms = run.time_ms.min(now_ms);
         let incomplete_partitions = run.incomplete_partitions;
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_complete_run_makes_the_backup_younger() {
+    fn only_a_backup_run_that_read_all_partitions_advances_the_time_of_the_last_complete_backup() {
         let add = |last, time_ms, incomplete_partitions, alert_after_ms, now_ms| {
             LastBackup::with(last, v1::RecordBackupRequest { time_ms, incomplete_partitions, alert_after_ms }, now_ms)
         };

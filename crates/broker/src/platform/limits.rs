@@ -58,7 +58,7 @@ pub(crate) const REQUEST_NAMES_MAX: usize = 10_000;
 /// Maximum size of a replier's error message.
 pub(crate) const REPLY_ERROR_BYTES_MAX: usize = 1_024;
 
-/// Payload bytes after which the server starts another batch for the same request.
+/// When the broker builds batches from a request's messages, it starts another batch after this many bytes.
 pub(crate) const BUILT_BATCH_BYTES: usize = 1 << 20;
 
 /// Bytes that one read request fetches from the log at a time, over all its partitions.
@@ -104,7 +104,7 @@ pub(crate) const TRANSACTION_DATA_BYTES: usize = 4 << 20;
 /// Publishes of at most this many bytes, uncompressed, can share a log entry with others.
 pub(crate) const SMALL_PUBLISH_BYTES: usize = 16 << 10;
 
-/// Messages of a publish that can share a log entry. The most publishes that share one still fit into a batch.
+/// The most messages of a publish that shares a log entry. It is so low that all merged publishes fit into one batch.
 pub(crate) const SMALL_PUBLISH_MESSAGES: usize = 32;
 
 /// Bytes of the publishes that share a log entry, uncompressed.
@@ -113,7 +113,7 @@ pub(crate) const MERGED_APPEND_BYTES: usize = 256 << 10;
 /// How long a small request waits to be merged with others, for each send that is in flight before it.
 pub(crate) const MERGE_WAIT: Duration = Duration::from_millis(5);
 
-/// The longest such wait.
+/// The longest time that a small request waits to be merged, however many sends are in flight.
 pub(crate) const MERGE_WAIT_MAX: Duration = Duration::from_millis(40);
 
 /// gRPC message size accepted for commits: the largest transaction and its envelope.
@@ -125,7 +125,7 @@ pub(crate) const REQUEST_ID_BYTES: usize = quorate_model::limits::REQUEST_ID_BYT
 /// Destinations to which one partition sends outbox entries concurrently.
 pub(crate) const OUTGOING_AT_ONCE: usize = 64;
 
-/// How many of those concurrent sends may go to destinations whose last send failed.
+/// How many of the [`OUTGOING_AT_ONCE`] sends may go to destinations whose last send failed.
 pub(crate) const OUTGOING_STUCK_AT_ONCE: usize = 16;
 
 /// Interval between log entries that confirm delivered outbox entries, so that one log entry confirms many.
@@ -137,14 +137,14 @@ pub(crate) const CLOCK_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a new leader checks whether its clock is synchronized.
 pub(crate) const TIME_POLL: Duration = Duration::from_millis(20);
 
-/// Requests in one group commit.
+/// The most requests, such as transactions, that a partition's leader commits together in one log entry.
 pub(crate) const GROUP_COMMIT_REQUESTS: usize = 256;
 
 /// Pending transactions in one response, and destinations listed for each.
 pub(crate) const PENDING_LISTED: usize = 1_000;
 pub(crate) const PENDING_DESTINATIONS_LISTED: usize = 10;
 
-/// Time until the first check of a half message, unless its client chooses another.
+/// Time until the broker first asks a producer about an undecided half message, unless the producer chooses another.
 pub(crate) const CHECK_AFTER_MS_DEFAULT: u64 = 30_000;
 
 /// Bytes of a message's data that a route test shows.
@@ -186,7 +186,8 @@ pub const CONNECTION_IDLE: Duration = Duration::from_secs(300);
 /// How long a closed HTTP/2 connection waits for the other side to close it too.
 pub(crate) const LINGER_TIME: Duration = Duration::from_secs(1);
 
-/// The time without data after which that wait ends. A stopping node transfers no leadership during the wait.
+/// The time without data after which [`LINGER_TIME`] ends early. It is short, because the wait delays a node's
+/// shutdown.
 pub(crate) const LINGER_SILENCE: Duration = Duration::from_millis(100);
 
 /// How long a new connection has to send the HTTP/2 preface.
@@ -232,7 +233,7 @@ pub const CLIENT_FRAME_BYTES: u32 = 64 << 10;
 /// gRPC message size accepted from another node: a frame holds several batches.
 pub(crate) const PEER_MESSAGE_BYTES: usize = 64 << 20;
 
-/// Groups that are opened or destroyed at the same time after a change of the map.
+/// Raft groups that a node works on at the same time, such as those that it opens after a change of the cluster map.
 pub(crate) const GROUPS_AT_ONCE: usize = 16;
 
 /// Minimum and maximum backoff between retries of a request to another node.
@@ -292,7 +293,7 @@ pub(crate) const DISPATCH_READS_AT_ONCE: usize = 20;
 /// Prioritized or delayed messages that one count of a backlog reads. The next count continues.
 pub(crate) const DEPTH_ROWS: usize = 20_000;
 
-/// How many of [`DEPTH_ROWS`] are scanned at a time.
+/// The index rows of prioritized or delayed messages that are fetched in one read, while such messages are counted.
 pub(crate) const DEPTH_ROWS_AT_ONCE: usize = 1_000;
 
 /// Messages scanned for one page of a message list.
@@ -344,7 +345,7 @@ pub(crate) const DEAD_LETTER_PAUSE: Duration = Duration::from_secs(1);
 /// have accepted acks. Shorter than the time that followers need to detect a lost leader.
 pub(crate) const DISPATCH_QUORUM_AGE_MAX: Duration = Duration::from_millis(250);
 
-/// Oldest unsettled messages whose publish times are cached for status requests.
+/// Entries in each cache about the oldest messages of backlogs, such as their publish times. A full cache is emptied.
 pub(crate) const OLDEST_CACHE_MAX: usize = 10_000;
 
 /// Timeout for committing a settlement, or for confirming leadership.
@@ -369,7 +370,7 @@ pub(crate) const CREDIT_BYTES_MAX: u64 = 1 << 30;
 /// up to 70 MB.
 pub const TRACKED_DELIVERIES_MAX: usize = 500_000;
 
-/// Credit lent to another node at a time, in messages.
+/// The messages of a consumer's credit that its node passes to a partition's leader on another node at a time.
 pub(crate) const CREDIT_LENT: u64 = 100;
 
 /// Ack ids in one request, and messages in one pull.
@@ -394,7 +395,7 @@ pub(crate) const METRIC_TOPICS_MAX: usize = 1_000;
 /// Longest that one request may wait for the cluster to be ready, or reserve the turn to stop, for rolling restarts.
 pub const READY_WAIT_MAX: Duration = Duration::from_secs(3_600);
 
-/// How often such a request checks whether the cluster is ready.
+/// How often a request that waits for the cluster to be ready checks again.
 pub const READY_POLL: Duration = Duration::from_millis(500);
 
 /// How long a status request waits for filter evaluation. Shorter than the timeout of a node that forwards it.
@@ -425,23 +426,23 @@ pub(crate) const CONSUMER_EVENTS_AT_ONCE: usize = 4 * DISPATCH_COMMANDS_AT_ONCE;
 /// Bytes by which a reader's decoded batch may exceed twice its stored size without being counted.
 pub(crate) const DECODED_BYTES_FREE: usize = 64 << 10;
 
-/// The decoded size of a batch that a reader or a dispatch actor may always hold one of.
+/// A reader or a dispatch actor may always hold one decoded batch of up to this size, however little memory is free.
 pub(crate) const ORDINARY_BATCH_BYTES: usize = 4 << 20;
 
 /// Decoded bytes of deliveries that may wait for one consumer's connection. The last message may exceed it.
 pub(crate) const QUEUED_DELIVERY_BYTES_MAX: usize = 8 << 20;
 
-/// The part of that which a consumer always gets, whatever other consumers hold. Stalled consumers can therefore delay
-/// only large messages.
+/// The part of [`QUEUED_DELIVERY_BYTES_MAX`] that a consumer always gets, whatever other consumers hold. Stalled
+/// consumers can therefore delay only large messages.
 pub(crate) const QUEUED_DELIVERY_BYTES_MIN: usize = 256 << 10;
 
 /// Pause before an actor tries again to deliver a large message for which the node had no memory.
 pub(crate) const DELIVERY_MEMORY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Most bytes of credit that are lent to another node at a time.
+/// The most bytes of a consumer's credit that its node passes to a partition's leader on another node at a time.
 pub(crate) const CREDIT_LENT_BYTES: u64 = 4 << 20;
 
-/// Bytes in which a stream may always track its deliveries: enough for 25,000.
+/// The memory that a stream always gets for tracking its deliveries, even if its pool is full: enough for 25,000.
 pub(crate) const TRACKING_BYTES_FREE: usize = 4 << 20;
 
 /// Largest estimated size of a decoded request. 10,000 messages with 100 attributes each fit.
@@ -457,7 +458,7 @@ pub const UNKNOWN_CALLER_BYTES: usize = 4 << 10;
 /// Most bytes of the request line and headers of an HTTP/1 request.
 pub(crate) const HTTP1_HEAD_BYTES: usize = 128 << 10;
 
-/// Time in which they must arrive.
+/// The time within which the request line and the headers of an HTTP/1 request must arrive.
 pub(crate) const HTTP1_HEAD_TIME: Duration = Duration::from_secs(10);
 
 /// How long after its last pull a worker still counts as a consumer.
@@ -487,7 +488,7 @@ pub(crate) const READ_MEMORY_POLL: Duration = Duration::from_millis(20);
 /// How long a reader waits for the memory of a whole batch, before it reads a part.
 pub(crate) const READ_MEMORY_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The time without a release of such memory after which readers no longer wait for it.
+/// If no reader has reserved or released much read-ahead memory for this long, readers no longer wait for it.
 pub(crate) const READ_MEMORY_STALLED_AFTER: Duration = Duration::from_millis(200);
 
 /// HTTP/2 window of a client's stream that is read from another node.

@@ -44,8 +44,9 @@ impl MemoryPool {
 }
 
 impl Reservation {
-    /// Sets the size. Returns false if it grew beyond the pool's limit; the holder should then release it. A
-    /// reservation that makes up nearly all of the pool always fits, so that the largest legal request can be served.
+    /// Sets the size, and returns false if it grew beyond the pool's limit. The size is set even then, and the holder
+    /// should release it. A reservation may exceed the limit while all others together use at most an eighth of it, so
+    /// that the largest legal request can be served.
     pub fn resize(&mut self, bytes: usize) -> bool {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if bytes <= before {
@@ -56,7 +57,7 @@ impl Reservation {
         others.saturating_add(bytes) <= self.pool.limit || others <= self.pool.limit / 8
     }
 
-    /// The size.
+    /// The bytes that this reservation holds.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes

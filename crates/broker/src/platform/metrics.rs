@@ -115,7 +115,7 @@ pub(crate) struct NodeState<'a> {
     pub(crate) data_dir: &'a Path,
 }
 
-/// Counters of one subscription.
+/// The counters of the messages that one subscription's filter has skipped, or has failed for.
 pub(crate) struct Filtered {
     pub(crate) skipped: IntCounter,
     pub(crate) failed: IntCounter,
@@ -282,7 +282,8 @@ impl Metrics {
         }
     }
 
-    /// Removes the series of all subscriptions that don't exist. An actor may end before it learns of the deletion.
+    /// Removes the series of all subscriptions that don't exist. A dispatch actor removes those of its own
+    /// subscription, but it may end before it learns of the deletion.
     pub(crate) fn forget_deleted_subscriptions(&self, exists: impl Fn(&str) -> bool) {
         for subscription in self.deliveries.noted().iter().filter(|name| !exists(name)) {
             self.forget_subscription(subscription);
@@ -301,7 +302,7 @@ impl Metrics {
         }
     }
 
-    /// Everything but subscriptions, in the text format of Prometheus.
+    /// Renders the node's metrics in the text format of Prometheus, except the status of subscriptions.
     pub(crate) fn render(&self, node: &NodeState<'_>) -> String {
         self.collect_groups(node.groups);
         self.collect_storage(node.storage);

@@ -23,7 +23,7 @@ const DELETIONS_AT_ONCE: usize = 16;
 /// Rate-limits warnings about the store.
 static FAILURES: LazyLock<Repeats> = LazyLock::new(Repeats::default);
 
-/// The content of a store.
+/// Which kind of objects a store holds.
 #[derive(Clone, Copy)]
 pub(crate) enum Content {
     Blobs,
@@ -31,7 +31,7 @@ pub(crate) enum Content {
 }
 
 impl Content {
-    /// The section of its settings.
+    /// The section of the configuration that has this store's settings.
     fn section(self) -> &'static str {
         match self {
             Self::Blobs => "blobs",
@@ -40,7 +40,8 @@ impl Content {
     }
 }
 
-/// A store whose failures are logged and counted. Callers don't get the details, which name objects and addresses.
+/// An object store whose failures are logged and counted. The errors that callers get have no details, because those
+/// would show clients the names of objects and the store's address.
 #[derive(Clone)]
 pub(crate) struct Store {
     objects: Arc<dyn BlobStore>,
@@ -59,7 +60,7 @@ impl Store {
         Self { content, objects, metrics, keys: Arc::new(RwLock::new(keys)) }
     }
 
-    /// The first key encrypts, and all decrypt.
+    /// The master keys, if the store is encrypted. The first key encrypts new objects, and any of them can decrypt.
     pub(crate) fn keys(&self) -> Option<Arc<KeyFile>> {
         self.keys.read().clone()
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Work that is this far ahead of its rate pauses.
+/// Work sleeps only once it is more than this far ahead of its rate, so that small steps don't each need a timer.
 const AHEAD_MAX: Duration = Duration::from_millis(4);
 
 /// Limits a rate of bytes.
@@ -18,6 +18,7 @@ impl RateLimiter {
         Self { bytes_per_second: bytes_per_second.max(1), until: Instant::now() }
     }
 
+    /// Accounts for `bytes` of work, and sleeps if the work is ahead of the rate.
     pub(crate) async fn spend(&mut self, bytes: u64) {
         let now = Instant::now();
         let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);

@@ -66,7 +66,8 @@ impl Settings {
         self.cluster.voters.iter().any(|voter| voter.node == self.node.id)
     }
 
-    /// Whether a data directory with this node id may belong to a replacement of the configured node.
+    /// Whether a data directory with the id `node`, which isn't the configured one, may belong to a node that has
+    /// replaced the configured node after it lost its disk.
     #[must_use]
     pub fn may_be_replaced_by(&self, node: NodeId) -> bool {
         self.cluster.replace_lost_disk
@@ -117,7 +118,7 @@ pub struct ClusterConfig {
     pub accept_older_data: bool,
     /// Whether the node keeps the cluster at its feature level until an operator finishes the upgrade.
     pub hold_upgrade: bool,
-    /// The nodes for which the first elections after a restore don't wait.
+    /// With `accept_older_data`: the nodes whose return the first elections after the restore don't wait for.
     pub waived_nodes: Vec<NodeId>,
     /// File with a closed cluster's CA certificate, for a node that rejoins after losing its data.
     pub ca_file: Option<PathBuf>,
@@ -126,9 +127,9 @@ pub struct ClusterConfig {
 /// A node of the metadata group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Voter {
-    /// Its id.
+    /// The node's id.
     pub node: NodeId,
-    /// Its peer listener, `host:port`.
+    /// The address at which the node listens for other nodes, as `host:port`.
     pub peer_address: String,
 }
 
@@ -139,7 +140,7 @@ pub struct ListenConfig {
     pub client: String,
     /// gRPC for other nodes.
     pub peer: String,
-    /// Kafka's protocol alone; `None`: it is served only with gRPC.
+    /// A listener for Kafka's protocol only. With `None`, that protocol is served only on the gRPC address `client`.
     pub kafka: Option<String>,
     /// HTTP for metrics and probes; `None`: not served.
     pub metrics: Option<String>,
@@ -212,7 +213,7 @@ pub struct LimitsConfig {
     pub read_ahead_bytes: usize,
     /// Replicas per node, on average over the cluster.
     pub partitions_per_node: usize,
-    /// The limits of which callers have no shares.
+    /// The limits that a single caller may use up completely.
     pub unshared: UnsharedLimits,
     /// Rate at which partitions led here are copied to new replicas, all copies together.
     pub catch_up_bytes_per_second: u64,
@@ -224,7 +225,8 @@ pub struct LimitsConfig {
     pub threads: usize,
 }
 
-/// The limits that one caller of a closed cluster may use up, because they are configured (ADR 0094).
+/// The limits that one caller of a closed cluster may use up, because the operator has set them explicitly. Of every
+/// other limit, a part is kept free for other callers (ADR 0094).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UnsharedLimits {
     /// `limits.requests`.
@@ -238,7 +240,8 @@ pub struct UnsharedLimits {
 }
 
 impl UnsharedLimits {
-    /// Whether these include a limit. The name of a setting's part ends with that of the setting.
+    /// Whether the limit with this name is unshared. Only the end of the name is compared, because a part of a setting
+    /// has a name such as "the streams of limits.requests".
     pub(crate) fn contains(self, limit: &str) -> bool {
         (self.requests && limit.ends_with("limits.requests"))
             || (self.readers && limit.ends_with("limits.readers"))
@@ -274,7 +277,7 @@ pub struct Addresses {
     pub client: String,
     /// gRPC for other nodes.
     pub peer: String,
-    /// Kafka's protocol alone, if it has a listener of its own.
+    /// The listener for Kafka's protocol only, if there is one.
     pub kafka: Option<String>,
     /// HTTP for metrics and probes, if served.
     pub metrics: Option<String>,

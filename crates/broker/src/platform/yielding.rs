@@ -5,7 +5,8 @@ use std::sync::Arc;
 use quorate_model::BatchHeader;
 use tokio::task::{consume_budget, yield_now};
 
-/// The cost from which a step of work takes turns with other costly steps: about 0.3 ms.
+/// The cost from which a step of work is costly, and takes turns with other costly steps. Costs are in the units that
+/// filters report, and this one stands for about 0.3 ms.
 pub(crate) const COSTLY: usize = 100_000;
 
 /// The cost that one unit of tokio's budget stands for. A task yields after 128 units.
@@ -15,11 +16,11 @@ const COST_PER_UNIT: usize = 1_000;
 const COSTLY_BATCH_BYTES: u32 = 2 << 20;
 
 thread_local! {
-    /// Each task that waits after a costly step holds a clone.
+    /// Counts the tasks on this thread that are yielding after a costly step: each holds a clone.
     static WAITING: Arc<()> = Arc::new(());
 }
 
-/// Lets other tasks run after a step of this cost, in the units of filters.
+/// Lets other tasks run after a step of this cost. See [`COSTLY`] for the unit.
 ///
 /// After a costly step, a task yields once for each task that waits for the same reason. So a thread runs about one
 /// costly step per round of its other tasks, however many there are. A lock would do the same, but a stream that its

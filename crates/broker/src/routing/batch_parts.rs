@@ -1,5 +1,5 @@
-//! Decodes the records of a stored batch, and derives batches from it: parts of it, and batches of version 1 for
-//! programs that read no other.
+//! Decodes the records of a stored batch, and derives new batches from it: parts of it, and batches in Quorate's own
+//! format (version 1) for programs that can't read Kafka's.
 
 use std::ops::Range;
 
@@ -19,7 +19,7 @@ pub(crate) fn slices(
     Ok(slices.iter().zip(offsets).map(|(slice, range)| part_of(stored, range.start, slice)).collect())
 }
 
-/// The records of `stored` in consecutive batches of version 1.
+/// Converts `stored` to consecutive batches in Quorate's own format (version 1).
 pub(crate) fn native(stored: &StoredBatch, partition: PartitionId) -> Result<Vec<StoredBatch>, ApiError> {
     let mut next = stored.base_offset;
     let numbered = |batch: &RecordBatch| {
@@ -40,7 +40,8 @@ pub(crate) fn waiting_since_ms(stored: &StoredBatch, offset: Offset) -> Option<u
     RecordBatch::trusted(stored.batch.clone()).ok()?.timestamps().ok()?.get(position).copied()
 }
 
-/// Verifies the checksum first, because the new batches get checksums of their own.
+/// Builds new batches from `stored`. It verifies the checksum first, because the new batches get checksums of their
+/// own, which would hide any damage.
 fn derive(
     stored: &StoredBatch,
     partition: PartitionId,
@@ -54,8 +55,8 @@ fn part_of(whole: &StoredBatch, base_offset: Offset, part: &RecordBatch) -> Stor
     StoredBatch { base_offset, count: part.header().count, batch: part.bytes().clone(), appended_ms: whole.appended_ms }
 }
 
-/// Decodes a batch into records with their offsets. Verifies the checksum again, because clients can't verify
-/// individual messages.
+/// Decodes a batch into records with their offsets. It verifies the batch's checksum, because a client that gets single
+/// messages has no checksum to verify.
 pub(crate) fn records(
     stored: &StoredBatch,
     partition: PartitionId,

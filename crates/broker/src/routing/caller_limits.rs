@@ -1,7 +1,7 @@
 //! Keeps one caller of a closed cluster from using up a limit of a node (ADR 0094).
 //!
-//! Each limit counts its own total. This module counts the callers' parts, and refuses a caller that already has three
-//! times what is free.
+//! The code that enforces a limit counts its total use. This module counts how much of that each caller uses, and
+//! refuses a caller that already uses three times as much as is still free. That amount is called the caller's share.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -19,10 +19,10 @@ use crate::platform::settings::UnsharedLimits;
 /// How long `diagnose` reports a caller that has reached its share.
 const REPORTED_FOR: Duration = Duration::from_secs(300);
 
-/// The most pairs of caller and limit that are remembered for it.
+/// The most pairs of caller and limit that are remembered for `diagnose`.
 const REPORTED_MAX: usize = 1_000;
 
-/// Each caller's use of this node's limits, and the callers that have reached a share. Clones share it.
+/// Each caller's use of this node's limits, and the callers that have lately been refused. Clones share the data.
 #[derive(Clone, Default)]
 pub(crate) struct CallerLimits {
     state: Arc<Mutex<State>>,
@@ -31,14 +31,14 @@ pub(crate) struct CallerLimits {
 
 #[derive(Default)]
 struct State {
-    /// By setting and caller. An entry ends with its last claim.
+    /// The amount in use, by the limit's name and the caller. An entry is removed with its last claim.
     used: BTreeMap<(&'static str, Arc<str>), usize>,
-    /// By caller and limit.
+    /// When a caller was last refused for having its share, by the caller and the limit's name.
     reached: BTreeMap<(String, String), Instant>,
 }
 
-/// A caller's share of this node's limits. The default is that of the broker, and of everybody in a cluster that
-/// isn't closed: only the totals limit it.
+/// One caller's access to this node's limits. The default value has no share, so only the totals limit it. It is used
+/// for the broker itself, and for all callers of a cluster that isn't closed.
 #[derive(Clone, Default)]
 pub struct CallerLimit(Option<(CallerLimits, Arc<str>)>);
 
@@ -54,7 +54,7 @@ impl CallerLimits {
         Self { state: Arc::default(), unshared }
     }
 
-    /// The share of the caller with this name; an empty name has none.
+    /// The limits of the caller with this name. For an empty name, only the totals apply.
     pub(crate) fn of(&self, caller: &str) -> CallerLimit {
         CallerLimit((!caller.is_empty()).then(|| (self.clone(), caller.into())))
     }
@@ -89,14 +89,14 @@ impl CallerLimit {
         self.0.as_ref().map_or("", |(_, caller)| caller)
     }
 
-    /// A claim of nothing on the limit with this name.
+    /// Creates an empty claim on the limit with this name. [`Claim::resize`] sets its amount.
     #[must_use]
     pub fn claim(&self, setting: &'static str) -> Claim {
         let caller_limit = self.0.as_ref().filter(|(caller_limits, _)| !caller_limits.unshared.contains(setting));
         Claim { caller_limit: Self(caller_limit.cloned()), setting, amount: 0 }
     }
 
-    /// Claims one of a limit's slots, of which `free` were free before.
+    /// Claims one slot of a limit that has `limit` slots, of which `free` were free before this one was taken.
     ///
     /// # Errors
     /// `OVERLOADED`, if the caller has its share.
@@ -107,8 +107,9 @@ impl CallerLimit {
 }
 
 impl Claim {
-    /// Sets the amount, if it shrinks or the caller's other claims are below its share. `free` is what nobody uses of
-    /// the limit. So the last claim may exceed the share, and a caller's only one always fits.
+    /// Sets the amount, and returns true, unless the amount grows while the caller's other claims have already reached
+    /// its share. `free` is the part of the limit that nobody uses. Only the other claims are compared with the share,
+    /// so this claim may exceed it, and a caller's only claim always fits.
     pub fn resize(&mut self, amount: usize, free: usize) -> bool {
         let Some((caller_limits, caller)) = self.caller_limit.0.as_ref().filter(|_| amount != self.amount) else {
             return true;
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_caller_gets_three_quarters_of_what_the_others_leave() {
+    async fn each_caller_gets_three_quarters_of_the_slots_that_other_callers_leave_free() {
         let caller_limits = CallerLimits::default();
         let first = fill(&caller_limits.of("key:a"), 0);
         let second = fill(&caller_limits.of("key:b"), 48);

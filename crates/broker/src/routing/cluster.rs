@@ -209,7 +209,7 @@ impl Cluster {
 
     /// A partition of the topic with that id.
     pub(crate) async fn partition(&self, topic: TopicId, index: u32) -> Result<Partition, ApiError> {
-        // Copies one partition out of the map, not its whole topic: publishing asks this of every batch.
+        // Copy only one partition out of the map, not its whole topic, because this runs for every published batch.
         let found = self.find(|map| Partition::of(map.topic_by_id(topic)?, index).ok()).await?;
         found.map_or_else(
             || match self.map.current().topic_by_id(topic) {
@@ -254,7 +254,7 @@ impl Cluster {
         node == self.node || self.router.groups().reachable(node)
     }
 
-    /// Fails if the metadata group has lost its quorum: its leader would still take a command, and never answer.
+    /// Fails if the metadata group has lost its quorum. Its old leader would still accept a command, but never answer.
     pub(crate) fn check_metadata_quorum(&self) -> Result<(), ApiError> {
         let is_lost = self.metadata_lacks_quorum.load(Ordering::Relaxed) && self.metadata_quorum().missing().is_some();
         if is_lost { Err(self.no_metadata_leader()) } else { Ok(()) }
@@ -294,8 +294,9 @@ impl Cluster {
         self.explain_no_leader(error, &what, &partition.replicas)
     }
 
-    /// Calls `ask` with the partition's leader. With `Forward`, retries during an election, which is safe because a
-    /// non-leader executes nothing. `unanswered` states whether a request that times out may have had an effect.
+    /// Calls `ask` with the partition's leader. With [`Routing::Forward`], it retries during an election, which is safe
+    /// because a replica that doesn't lead executes nothing. `unanswered` says whether a request that times out may
+    /// have had an effect.
     pub(crate) async fn ask_leader<T, A: Future<Output = Result<T, ApiError>>>(
         &self,
         partition: &Partition,
@@ -355,7 +356,7 @@ impl Cluster {
     }
 }
 
-/// The first replicas of the metadata group: their ids are their nodes' numbers.
+/// The metadata group's replicas at bootstrap. Each has the id of its node as its replica id.
 pub(crate) fn initial_voters(voters: &[Voter]) -> Vec<Replica> {
     voters.iter().map(|voter| Replica { id: ReplicaId::of_metadata_voter(voter.node), node: voter.node }).collect()
 }

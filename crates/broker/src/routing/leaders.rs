@@ -1,5 +1,5 @@
-//! Caches each group's leader, from local replicas and from the responses of other nodes. A stale entry costs one more
-//! hop, never correctness.
+//! Caches each Raft group's leader, from local replicas and from the responses of other nodes. A stale entry costs one
+//! more hop, but never causes a wrong result.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 pub(crate) struct KnownLeader {
     pub(crate) replica: ReplicaId,
     pub(crate) node: NodeId,
-    /// 0 if the leader is a guess.
+    /// The term in which the leader was elected; 0 if this replica is only a guess.
     pub(crate) term: u64,
 }
 
@@ -38,7 +38,7 @@ impl LeaderCache {
         self.known.borrow().get(&group).copied()
     }
 
-    /// Remembers a report unless something newer is known.
+    /// Records a group's leader, unless the leader of a later term is known.
     pub(crate) fn heard(&self, group: GroupId, leader: KnownLeader) {
         self.known.send_if_modified(|known| match known.get(&group) {
             Some(before) if *before == leader || before.term > leader.term => false,
@@ -65,8 +65,8 @@ impl LeaderCache {
         self.known.subscribe()
     }
 
-    /// Updates the cache from a local replica until that closes. Holds only the watch, because a handle would keep the
-    /// replica open.
+    /// Updates the cache from a local replica until that replica closes. It takes only the watch of the leadership,
+    /// because a `RaftGroup` handle would keep the replica open.
     pub(crate) async fn follow(self, group: GroupId, mut leadership: watch::Receiver<Leadership>) {
         loop {
             let now = *leadership.borrow_and_update();
@@ -74,7 +74,8 @@ impl LeaderCache {
                 Some(leader) => self.heard(group, leader),
                 None => self.forget(group),
             }
-            // Watchers read the replica itself, so they must learn of its change even if the cache had it already.
+            // Notify the watchers even if the cache knew this leader already. For a local replica they read its
+            // leadership instead of the cache, and that has changed only now.
             self.known.send_modify(|_| ());
             if leadership.changed().await.is_err() {
                 return self.known.send_modify(|known| _ = known.remove(&group));

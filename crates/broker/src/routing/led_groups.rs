@@ -1,4 +1,4 @@
-//! [`LedGroups`]: the groups that one node leads. Both ends of a `WatchLeaders` stream keep a copy, so that only
+//! [`LedGroups`]: the Raft groups that one node leads. Both ends of a `WatchLeaders` stream keep a copy, so that only
 //! differences are sent.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ impl LedGroups {
         Self(led.collect())
     }
 
-    /// The response for a node that has `sent`; `None`: it gets the complete list.
+    /// The response that turns the receiver's copy `sent` into this list. With `None`, it holds the complete list.
     pub(crate) fn response(&self, sent: Option<&Self>, map_version: u64) -> WatchLeadersResponse {
         let is_new = |group: &&LedGroup| sent.is_none_or(|sent| sent.0.get(&group.group_id) != Some(*group));
         let lost = sent.into_iter().flat_map(|sent| sent.0.keys()).filter(|group| !self.0.contains_key(*group));

@@ -1,8 +1,9 @@
-//! Passes the losses of filtered subscriptions between replicas, so that the next leader reports them. Followers see
-//! the counter of lost messages too, but don't know whether the filter matched any.
+//! Tells a partition's other replicas when retention has removed messages that a filtered subscription still needed, so
+//! that the next leader reports that loss too. Followers see the counter of lost messages themselves, but only the
+//! leader knows whether the filter matched any of them.
 //!
-//! Each replica repeats a loss with every sample for as long as it is reported. A replica that has missed a call, or
-//! has restarted, learns the loss from the next one.
+//! Each replica sends a loss again at every sample of the node's statistics, for as long as the loss is reported. A
+//! replica that has missed a call, or has restarted, learns of the loss from the next call.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -100,7 +101,7 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     #[tokio::test(start_paused = true)]
-    async fn a_repeated_loss_ends_at_every_replica_when_the_first_report_does() {
+    async fn sending_a_loss_of_messages_between_replicas_does_not_prolong_its_report() {
         let retention = Retention { messages: Some(10), ..Retention::UNLIMITED };
         let pass = |from: &Losses<u8>, to: &Losses<u8>| {
             for (key, loss) in from.all() {

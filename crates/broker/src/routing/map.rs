@@ -43,8 +43,8 @@ impl MapView {
         });
     }
 
-    /// Overrides a moved node's address until a newer map arrives. Without that node, there may be no majority to
-    /// commit one.
+    /// Overrides the address of a node that has moved, until a newer map arrives. The new address can't wait for its
+    /// commit, because without that node there may be no majority to commit it.
     pub(crate) fn relocate(&self, node: NodeId, store_id: u64, peer_address: &str) {
         self.newest.send_if_modified(|newest| {
             let has_moved =
@@ -147,7 +147,8 @@ impl LeadersMaps {
         Self { cluster: Arc::clone(cluster), maps: None }
     }
 
-    /// Waits until this node leads and there is a new map. Without one, returns the present one again every second.
+    /// Waits until this node leads the metadata group, and returns the newest map. It returns as soon as the map
+    /// changes, and otherwise after a second.
     pub(crate) async fn next(&mut self) -> Arc<ClusterMap> {
         loop {
             match &mut self.maps {
@@ -219,7 +220,7 @@ pub(crate) fn encoder(request: WatchMapRequest) -> impl FnMut(Arc<ClusterMap>) -
     }
 }
 
-/// Reads a response. `last` is the map of the previous one.
+/// Decodes the map in a response. A difference is applied to `last`, the map of the previous response.
 fn decode(response: &WatchMapResponse, last: Option<&ClusterMap>) -> Result<ClusterMap, CodecError> {
     match last.filter(|_| !response.difference.is_empty()) {
         Some(base) => base.with_difference(&response.difference),
@@ -246,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_caller_that_asks_gets_differences() {
+    fn a_watcher_of_the_cluster_map_gets_differences_only_if_it_asks_for_the_known_format() {
         for difference_format in [0, DIFFERENCE_FORMAT.into(), 200] {
             let mut encode = encoder(WatchMapRequest { difference_format });
             let [first, second] = [1, 2].map(|version| encode(Arc::new(map(Some(7), version))));

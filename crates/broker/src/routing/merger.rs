@@ -20,10 +20,10 @@ use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{MERGE_WAIT, MERGE_WAIT_MAX};
 
-/// The destinations `K` with requests in flight, and the requests `T` that wait for them.
+/// Merges requests of the type `T`. It has a queue for each destination `K` to which a send is in flight.
 pub(crate) struct Merger<K, T> {
     queues: Arc<Queues<K, T>>,
-    /// The total size of the requests that are sent as one, in the caller's unit.
+    /// The largest total size of the requests that are sent as one, in the caller's unit.
     size_max: usize,
 }
 
@@ -32,7 +32,7 @@ type Queues<K, T> = Mutex<BTreeMap<K, Queue<T>>>;
 struct Queue<T> {
     /// The number of [`InFlight`] guards, including that of `open`.
     in_flight: u32,
-    /// The requests to which the next one is added, and their total size.
+    /// The batch that still takes more requests, and the total size of its requests.
     open: Option<(Arc<PendingBatch<T>>, usize)>,
 }
 
@@ -47,7 +47,8 @@ pub(crate) struct InFlight<K: Ord, T> {
     key: K,
 }
 
-/// Requests that are being collected. The caller that gets this value sends them, in a task that can't be cancelled.
+/// A batch of requests that is still being collected. The caller that gets this value must send the batch. It does so
+/// in a task of its own, so that its cancellation doesn't drop the requests of other callers.
 pub(crate) struct Collecting<K: Ord, T> {
     waiting: Arc<PendingBatch<T>>,
     in_flight: InFlight<K, T>,
@@ -67,7 +68,8 @@ impl<K: Ord + Copy, T> Merger<K, T> {
         Some(InFlight { queues: Arc::clone(&self.queues), key })
     }
 
-    /// Adds a request to those that wait. Returns them if it is the first.
+    /// Adds a request to the destination's open batch. If the request starts a new batch, returns that batch for the
+    /// caller to send.
     pub(crate) fn add(&self, key: K, request: T, size: usize) -> Option<Collecting<K, T>> {
         let mut queues = self.queues.lock();
         let queue = queues.entry(key).or_insert(Queue { in_flight: 0, open: None });
@@ -96,6 +98,7 @@ impl<T> Queue<T> {
         }
     }
 
+    /// Lets the open batch be sent at once if nothing else is in flight.
     fn close_if_next(&mut self) {
         if self.in_flight == 1 {
             self.close();
@@ -144,9 +147,10 @@ pub(crate) struct MergeKey {
 /// The records of one call or client batch.
 pub(crate) struct SmallPublish {
     pub(crate) records: Checked<Vec<Record>>,
-    /// Their size, uncompressed.
+    /// The uncompressed size of the records.
     pub(crate) bytes: usize,
-    /// Set for a batch with a producer stamp. Its position is filled in when the merged batch is built.
+    /// The producer's id and sequence number, if the batch has them. The field `position` is filled in when the merged
+    /// batch is built.
     pub(crate) producer: Option<MergedPart>,
     pub(crate) deadline: Deadline,
 }
@@ -163,7 +167,8 @@ pub(crate) enum Merged {
     Stored(PartitionId, Appended),
     /// The records may have been stored.
     Unknown(ApiError),
-    /// Nothing was stored. The caller appends the records by themselves, and so gets its own result.
+    /// Nothing was stored. The caller gets its records back and appends them without merging, so that it gets the
+    /// result or the error that belongs to them alone.
     Refused(Checked<Vec<Record>>),
 }
 

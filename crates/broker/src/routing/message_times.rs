@@ -1,4 +1,5 @@
-//! [`MessageTimes`]: a cache of the times of the oldest messages in backlogs, which rarely change.
+//! [`MessageTimes`]: caches the times of the oldest message of each backlog. Status requests ask for the same message
+//! until it is settled.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +16,9 @@ pub(crate) struct MessageTimes(Mutex<BTreeMap<(GroupId, Offset), Times>>);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Times {
-    /// See [`waiting_since_ms`].
+    /// The time from which the message counts as waiting in a backlog; see [`waiting_since_ms`].
     pub(crate) waiting_since_ms: u64,
-    /// Retention counts from this time.
+    /// The time of the message's append, from which retention counts its age.
     pub(crate) appended_ms: u64,
 }
 
@@ -26,7 +27,8 @@ impl MessageTimes {
         self.0.lock().get(&(group.id(), offset)).copied()
     }
 
-    /// `None` if the message can't be read. Retention may just have removed it.
+    /// Returns a message's times from the cache, or reads them. Returns `None` if the message can't be read, as when
+    /// retention has just removed it.
     pub(crate) async fn of(&self, group: &RaftGroup, offset: Offset) -> Option<Times> {
         if let Some(known) = self.cached(group, offset) {
             return Some(known);
@@ -50,7 +52,7 @@ impl Cluster {
         Some(if map.cleanup(topic.id).is_queue { Retention::UNLIMITED } else { topic.retention })
     }
 
-    /// How near retention is to removing a message. From 1 on, it may.
+    /// The fraction of its retention that a message has used. At 1 or more, retention may remove it.
     pub(crate) fn retention_used(&self, group: &RaftGroup, offset: Offset, times: Times) -> f64 {
         let retention = group.in_offsets(&self.retention_of(group.id()).unwrap_or(Retention::UNLIMITED));
         let age_ms = self.env.wall_clock_ms().saturating_sub(times.appended_ms);

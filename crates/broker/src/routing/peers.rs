@@ -59,13 +59,14 @@ impl Service<Request<Body>> for PeerChannel {
     }
 }
 
-/// The class of a request. Each has its own connection, so that a slow reader's records can't fill the flow-control
-/// window of control calls.
+/// The class of a request. Each class has its own connection, so that a slow reader's records can't fill the
+/// flow-control window that control calls need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Traffic {
     Control,
     Records,
-    /// The reads of clients' streams. Each has a small window, and the connection's never fills.
+    /// The reads that this node forwards for its clients' streams. Each read has a small HTTP/2 window, and the
+    /// connection's window is their sum, so paused readers can't block the others.
     Streams,
 }
 
@@ -90,16 +91,16 @@ pub(crate) struct Peers {
     map: MapView,
     /// The voters, whose addresses always come from the configuration (see `reconcile::peers`).
     voters: Arc<[NodeId]>,
-    known: Arc<Mutex<BTreeMap<NodeId, Known>>>,
+    known: Arc<Mutex<BTreeMap<NodeId, KnownPeer>>>,
 }
 
-struct Known {
+struct KnownPeer {
     address: String,
     is_encrypted: bool,
     channels: BTreeMap<Traffic, Channel>,
 }
 
-impl Known {
+impl KnownPeer {
     fn at(address: String, is_encrypted: bool) -> Self {
         Self { address, is_encrypted, channels: BTreeMap::new() }
     }
@@ -114,7 +115,7 @@ pub(crate) fn is_encrypted(map: &ClusterMap, this: NodeId, other: NodeId) -> boo
 impl Peers {
     /// Starts with the voters' addresses. The others come from the cluster map.
     pub(crate) fn new(env: Arc<dyn Env>, map: MapView, voters: &[Voter]) -> Self {
-        let known = voters.iter().map(|voter| (voter.node, Known::at(voter.peer_address.clone(), false))).collect();
+        let known = voters.iter().map(|voter| (voter.node, KnownPeer::at(voter.peer_address.clone(), false))).collect();
         let voters = voters.iter().map(|voter| voter.node).collect();
         Self { env, map, voters, known: Arc::new(Mutex::new(known)) }
     }
@@ -130,7 +131,7 @@ impl Peers {
             let is_new =
                 known.get(node).is_none_or(|peer| peer.address != address || peer.is_encrypted != is_encrypted);
             if is_new {
-                known.insert(*node, Known::at(address, is_encrypted));
+                known.insert(*node, KnownPeer::at(address, is_encrypted));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Asks another node for deliveries within a subscription's rate limit.
+//! Asks another node for permits, each of which allows one delivery within a subscription's rate limit.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use quorate_proto::internal::TakePermitsRequest;
 use super::cluster::Cluster;
 use super::peers::Traffic;
 
-/// A request for `count` deliveries, under the limit `per_second`.
+/// A request for `count` permits of a subscription whose limit is `per_second` deliveries.
 #[derive(Clone, Copy)]
 pub(crate) struct PermitRequest {
     pub(crate) subscription_id: u64,

@@ -1,4 +1,4 @@
-//! Which nodes a group lacks when it has no leader, for errors and the log.
+//! Finds the unreachable nodes that keep a Raft group from electing a leader, to name them in errors and in the log.
 
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{NodeId, Reason, Replica};
@@ -6,7 +6,7 @@ use quorate_model::{NodeId, Reason, Replica};
 use super::cluster::{Cluster, METADATA_GROUP};
 use crate::platform::error::ApiError;
 
-/// The nodes of one group, as this node sees them.
+/// Which of a Raft group's nodes this node can reach.
 pub(crate) struct Quorum {
     nodes: usize,
     /// How many nodes must be up.

@@ -21,16 +21,18 @@ use crate::platform::yielding::pace_decompression;
 
 const READERS_SETTING: &str = "limits.readers";
 
-/// The least and the most that a reader may hold without a reservation.
+/// The memory that a reader may hold without a reservation lies in this range. It shrinks as the readers grow in
+/// number.
 pub(crate) const UNRESERVED_BYTES: Range<usize> = (16 << 10)..(256 << 10);
 
-/// The partitions of one stream that hold a reservation at a time, so that a paused reader of many leaves memory.
+/// How many partitions of one stream may hold a reservation at a time. Otherwise a paused reader of many partitions
+/// could take all the memory.
 const LARGE_READS_PER_STREAM: usize = 4;
 
-/// With this many readers at a node, further streams get the batches of other nodes in parts.
+/// Once a node has this many readers, its new streams ask other nodes to split large batches before sending them.
 const WHOLE_BATCH_READERS: usize = 32;
 
-/// The node's read limits, shared by all clones, and one reader's part in them.
+/// The node's limits on reads, which all clones share. A clone can also carry one reader's caller and stream.
 #[derive(Clone)]
 pub(crate) struct Reads {
     reader_slots: Arc<Semaphore>,
@@ -38,11 +40,13 @@ pub(crate) struct Reads {
     /// When a reader has last reserved or released a large part of `ahead`.
     changed_at: Arc<Mutex<Instant>>,
     limit: usize,
-    /// The value of `limits.read_ahead_bytes`. The decoded batches of readers, those of subscriptions, the queued
-    /// deliveries, and `retained` may each take as much again.
+    /// The value of `limits.read_ahead_bytes`, which limits `ahead`. Four other kinds of memory each have a separate
+    /// limit of the same size: the decoded batches of readers, those of subscriptions, the queued deliveries, and
+    /// `retained`.
     pub(crate) bytes_limit: usize,
     decoded: Arc<Semaphore>,
-    /// The tracking of prefetched deliveries, watched messages, and the members and sessions of share groups.
+    /// The memory of state that clients keep alive: the tracking of prefetched deliveries, watched messages, and the
+    /// members and sessions of share groups.
     pub(crate) retained: MemoryPool,
     caller_limit: CallerLimit,
     /// Only for a stream: a permit for each of its partitions that holds a reservation.
@@ -50,7 +54,8 @@ pub(crate) struct Reads {
     part_bytes: Option<usize>,
 }
 
-/// Decodes the batches of one request. They may be thousands of times as large as they are stored.
+/// Decodes the batches of one request within a memory limit. A decoded batch may be thousands of times as large as its
+/// stored form.
 #[derive(Clone)]
 pub(crate) struct Decoder {
     reads: Reads,
@@ -58,7 +63,7 @@ pub(crate) struct Decoder {
     own: Arc<Semaphore>,
 }
 
-/// The records of a batch, and the memory that they take.
+/// The records of a batch, and the permit for their memory if they need one.
 type Decoded = (Vec<(Offset, Record)>, Option<OwnedSemaphorePermit>);
 
 impl Decoder {
@@ -68,7 +73,7 @@ impl Decoder {
         self.decode(stored, || Ok(records(stored, partition)?.collect()), size).await
     }
 
-    /// Converts a Kafka batch to batches of version 1. Waits for memory as [`Decoder::records`] does.
+    /// Converts a Kafka batch to Quorate's own format (version 1). Waits for memory as [`Decoder::records`] does.
     pub(crate) async fn native_batches(
         &self,
         stored: StoredBatch,
@@ -140,7 +145,7 @@ impl Reads {
         }
     }
 
-    /// Returns these read limits with a caller's share.
+    /// Returns a clone whose reads also count towards one caller's part of the limits.
     pub(crate) fn of(&self, caller_limit: CallerLimit) -> Self {
         Self { caller_limit, ..self.clone() }
     }
@@ -169,18 +174,19 @@ impl Reads {
         self.part_bytes
     }
 
-    /// The name of the caller whose share this is; empty if there is none.
+    /// The name of the caller for whom the reads are counted; empty if only the node's totals limit them.
     pub(crate) fn caller(&self) -> &str {
         self.caller_limit.caller()
     }
 
-    /// The connection over which another node is read.
+    /// The connection to use for reading from another node.
     pub(crate) fn traffic(&self) -> Traffic {
         if self.is_stream() { Traffic::Streams } else { Traffic::Records }
     }
 
-    /// The size of the parts in which another node should send large batches; 0: whole. This node can't release a
-    /// batch that it has received, so only a few readers get whole ones.
+    /// The size of the parts into which another node should split large batches, or 0 if it should send them whole.
+    /// This node can't drop a batch that it has received and read it again later, so only a few readers get whole
+    /// batches.
     pub(crate) fn forwarded_part_bytes(&self) -> u64 {
         if self.is_stream() && self.readers() >= WHOLE_BATCH_READERS { self.unreserved_bytes() as u64 } else { 0 }
     }
@@ -233,20 +239,22 @@ impl Reads {
 }
 
 impl Ahead {
-    /// Sets the reservation to `bytes`. Returns false, and changes nothing, if that is more and the budget or the
-    /// caller's share is exhausted. The last reservation may exceed both, so that a large batch gets its turn.
+    /// Sets the reservation to `bytes`. Returns false, and changes nothing, if the reservation would grow while the
+    /// budget or the caller's share is exhausted. As long as any of both is left, it may grow beyond them, so that a
+    /// large batch can be read at all.
     pub(crate) fn reserve(&mut self, bytes: usize) -> bool {
         self.reserve_within(bytes, self.reads.bytes_limit)
     }
 
-    /// Like [`Ahead::covers`], for a message or a Kafka batch, which can't be split. Those may take as much again as
-    /// the budget, so that slow readers of ordinary batches don't stop them.
+    /// Like [`Ahead::covers`], for a single message or a Kafka batch, which can't be split. For these, the limit is
+    /// twice the budget, so that slow readers of ordinary batches can't stop them.
     pub(crate) fn covers_whole(&mut self, bytes: usize) -> bool {
         self.reserve_within(bytes, self.reads.bytes_limit.saturating_mul(2)) || bytes <= self.reads.unreserved_bytes()
     }
 
-    /// Like [`Ahead::covers_whole`], for a message from another node. Those may take as much again: each of two nodes
-    /// could otherwise hold all its memory for the other's readers, which wait for memory to receive it.
+    /// Like [`Ahead::covers_whole`], for a message from another node. For these, the limit is three times the budget.
+    /// With the same limit as for sending, two nodes could deadlock: each would hold all its memory for messages that
+    /// the other has no memory to receive.
     pub(crate) fn covers_received(&mut self, bytes: usize) -> bool {
         self.reserve_within(bytes, self.reads.bytes_limit.saturating_mul(3)) || bytes <= self.reads.unreserved_bytes()
     }
@@ -305,7 +313,7 @@ mod tests {
         let mut large = reads.ahead(1_000_000);
         assert_eq!(large.bytes, 1_000_000);
         assert_eq!(reads.ahead(500_000).bytes, READ_BYTES_MIN);
-        // Less was found than was asked for.
+        // The read has returned less than was reserved for it.
         assert!(large.reserve(400_000));
         assert_eq!(reads.ahead(600_000).bytes, 600_000);
         drop(large);

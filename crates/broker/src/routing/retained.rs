@@ -7,7 +7,7 @@ use super::read_budget::Reads;
 use crate::platform::error::ApiError;
 use crate::platform::memory::{MemoryPool, Reservation};
 
-/// The name under which callers share this memory.
+/// The name of this limit in the error for a caller that has used its share of it.
 const SHARED_AS: &str = "the memory of share groups";
 
 /// Bytes of the node's `retained` pool that also count towards their caller's share. They are released on drop.
@@ -26,7 +26,7 @@ impl Retained {
         }
     }
 
-    /// Sets the size. It stays as it was if the pool is full, or the caller has its share.
+    /// Sets the size. Fails, and leaves the size unchanged, if the pool is full or the caller has used its share.
     pub(crate) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
         let free = self.pool.free();
         let limit = self.reservation.limit();

@@ -1,4 +1,4 @@
-//! Sends a command to its group's leader, on this node or by one hop on another.
+//! Sends a command to its Raft group's leader. If another node leads, the command is forwarded there, and no further.
 
 use std::time::Duration;
 
@@ -18,11 +18,13 @@ use crate::platform::partition::Partition;
 /// elections are short. It is below the clients' timeout per attempt (5 s), so that they receive the reason.
 pub(crate) const LEADER_WAIT: Duration = Duration::from_secs(4);
 
-/// The most of a short timeout that is kept for reporting that there is no leader.
+/// The wait for an election ends early by a fifth of the request's remaining time, but by no more than this, so that
+/// the caller learns in time that there is no leader.
 const REFUSAL_MARGIN_MAX: Duration = Duration::from_millis(500);
 
 impl Deadline {
-    /// When a request stops waiting for an election. A distant or busy caller must get the reason before its timeout.
+    /// The time at which a request with this deadline stops waiting for an election. It is early enough that even a
+    /// distant or busy caller gets the reason before its own timeout.
     pub(crate) fn for_election(self) -> Self {
         let remaining = self.remaining();
         self.within(LEADER_WAIT.min(remaining - (remaining / 5).min(REFUSAL_MARGIN_MAX)))
@@ -32,7 +34,7 @@ impl Deadline {
 /// Pause between checks for a leader.
 pub(crate) const LEADER_POLL: Duration = Duration::from_millis(25);
 
-/// What the caller wants if another node leads.
+/// How a request is handled if another node leads its partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Routing {
     /// Forward the request, at most once.
@@ -203,7 +205,8 @@ impl Router {
         attempt: usize,
         deadline: Deadline,
     ) -> Result<PendingReply, RouteError> {
-        // The caller may have chosen the command by a map that the groups haven't been given yet.
+        // The caller may have chosen the command by a cluster map whose feature level the Raft groups haven't been told
+        // yet.
         if command_level(&command) > self.groups.level() {
             self.groups.raise_level(self.map.current().writable_level());
         }

@@ -1,4 +1,4 @@
-//! What a node reports about itself and its replicas.
+//! The status that a node reports about itself and its replicas.
 
 use futures::future::join_all;
 use quorate_consensus::RaftGroup;
@@ -28,6 +28,7 @@ pub(crate) fn status(cluster: &Cluster, request: wire::GetNodeStatusRequest) -> 
             .collect();
         (!replicas.is_empty()).then(|| wire::LaggingGroup { group_id: group.id().get(), replicas })
     });
+
     let map = cluster.map.current();
     let is_sound = |group, replica| cluster.router.groups().is_sound(group, replica);
     let unsound = map.replicas_on(cluster.node).filter(|local| !is_sound(local.state.group, local.replica));
@@ -35,6 +36,7 @@ pub(crate) fn status(cluster: &Cluster, request: wire::GetNodeStatusRequest) -> 
     let groups = cluster.router.groups();
     let copies = groups.storage().diverged_copies().into_iter();
     let certificate = cluster.certificate.as_deref();
+
     wire::GetNodeStatusResponse {
         disk_full_in: cluster.forecasts.disk().forecast().map(crate::platform::forecasts::wire::encode),
         certificate_expires_ms: certificate.and_then(Certificate::expires_ms).unwrap_or(0),
@@ -56,7 +58,8 @@ pub(crate) fn status(cluster: &Cluster, request: wire::GetNodeStatusRequest) -> 
         version: env!("CARGO_PKG_VERSION").to_owned(),
         feature_level: cluster.config.info.level,
         holds_upgrade: cluster.holds_upgrade(&map),
-        // `Broker` has this state, and adds it to the answers for other nodes.
+        // `Broker` holds the state of the turn to stop, and the peer service fills it in before it answers another
+        // node.
         stop_turn: wire::StopTurnState::Unspecified.into(),
     }
 }
@@ -68,7 +71,7 @@ fn name_of(map: &ClusterMap, group: GroupId) -> String {
         .unwrap_or_else(|| if group == GroupId::METADATA { "metadata".to_owned() } else { format!("group {group}") })
 }
 
-/// Deletes this node's diverged copies.
+/// Deletes the old copies of diverged replicas, which this node has kept for an operator to inspect.
 pub(crate) async fn delete_diverged_copies(cluster: &Cluster) -> Result<v1::DeleteDivergedCopiesResponse, ApiError> {
     let deleted = cluster.router.groups().storage().delete_diverged_copies().await;
     let deleted = deleted.map_err(|error| ApiError::internal(error.to_string()))?;
@@ -81,7 +84,8 @@ pub(crate) async fn status_of(cluster: &Cluster, node: NodeId) -> Option<wire::G
     ask(cluster, node, wire::GetNodeStatusRequest::default()).await
 }
 
-/// Adds the sizes of partitions and disks that the nodes report, and drops those that are gone.
+/// Asks the nodes that are up for the sizes of their disks and partitions, and stores the answers in `sizes`. Removes
+/// the entries of nodes and partitions that no longer exist.
 pub(crate) async fn update_sizes(cluster: &Cluster, sizes: &mut Sizes) {
     let map = cluster.map.current();
     let request = wire::GetNodeStatusRequest { with_sizes: true };

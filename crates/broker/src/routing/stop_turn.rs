@@ -33,7 +33,7 @@ pub(crate) enum TurnRefused {
     Unanswered(NodeId),
 }
 
-/// This node's part in the turn to stop.
+/// Whether this node wants or holds the turn to stop.
 #[derive(Default)]
 pub(crate) struct StopTurn {
     reservation: Mutex<TurnReservation>,
@@ -41,7 +41,7 @@ pub(crate) struct StopTurn {
 
 #[derive(Default)]
 struct TurnReservation {
-    /// The number of requests that are trying to get the turn. The connections of the metrics listener limit it.
+    /// The number of requests that are trying to get the turn. The metrics listener's limit on connections limits it.
     claims: usize,
     held_until: Option<Instant>,
 }
@@ -127,7 +127,8 @@ async fn states_of_others(cluster: &Cluster, deadline: Deadline) -> Result<Vec<(
 #[derive(Debug, PartialEq, Eq)]
 enum TurnDecision {
     Take,
-    /// This node has a higher id. It either gives way, or has missed our claim and takes the turn.
+    /// A node with a higher id wants the turn too. Ask again: it either gives way, or has read this node's state before
+    /// this node's claim began, and then takes the turn.
     WaitFor(NodeId),
     Refuse(TurnRefused),
 }
@@ -152,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_gives_way_to_a_holder_and_to_a_lower_id() {
+    fn the_turn_to_stop_is_refused_if_another_node_holds_it_or_a_node_with_a_lower_id_wants_it() {
         let [first, second, third] = [1, 2, 3].map(NodeId::new);
         let between = |lower, higher| decide(second, &[(first, lower), (third, higher)]);
 
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_turn_is_wanted_until_the_last_claim_is_dropped() {
+    fn a_node_shows_that_it_wants_the_turn_to_stop_until_its_last_claim_is_dropped() {
         let turn = StopTurn::default();
         let first = TurnClaim::new(&turn);
         let second = TurnClaim::new(&turn);

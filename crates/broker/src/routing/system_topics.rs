@@ -35,7 +35,7 @@ impl Cluster {
         }
     }
 
-    /// Changes a system topic's replication factor if the number of nodes asks for another.
+    /// Changes a system topic's replication factor if it no longer fits the number of nodes.
     pub(crate) async fn follow_nodes(&self, map: &ClusterMap, topic: &TopicState) -> Result<(), ApiError> {
         if topic.replication_factor == replication_factor(map) {
             return Ok(());

@@ -18,7 +18,8 @@ pub(crate) struct Topology {
     /// Counts the topologies that this node has built.
     number: u64,
     pub(crate) map: Arc<ClusterMap>,
-    /// A topic that hasn't changed keeps its `Arc`.
+    /// The placement of each topic. An unchanged topic has the same `Arc` as in the previous topology, so a watcher can
+    /// find the changes by comparing pointers.
     pub(crate) topics: BTreeMap<TopicName, Arc<Placement>>,
 }
 
@@ -31,19 +32,19 @@ pub(crate) struct Placement {
 /// Keeps a node's newest [`Topology`].
 pub(crate) struct Topologies {
     cluster: Arc<Cluster>,
-    newest: Mutex<Newest>,
+    newest: Mutex<CachedTopology>,
 }
 
-struct Newest {
+struct CachedTopology {
     topology: Arc<Topology>,
-    /// Has an unseen change if a leader has changed since `topology` was built.
+    /// Watches the leaders. It reports a change if any leader has changed since `topology` was built.
     leaders: watch::Receiver<BTreeMap<GroupId, KnownLeader>>,
 }
 
 impl Topologies {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
         let topology = Arc::new(Topology { number: 0, map: Arc::default(), topics: BTreeMap::new() });
-        let newest = Mutex::new(Newest { topology, leaders: cluster.router.leaders().watch() });
+        let newest = Mutex::new(CachedTopology { topology, leaders: cluster.router.leaders().watch() });
         Self { cluster, newest }
     }
 
@@ -123,7 +124,7 @@ pub(crate) fn placement(cluster: &Cluster, topic: &TopicState) -> v1::TopicPlace
     }
 }
 
-/// A client's cluster map without its topics.
+/// The cluster map as clients get it, but with an empty list of topics.
 pub(crate) fn without_topics(cluster: &Cluster, map: &ClusterMap) -> v1::ClusterMap {
     let voters = cluster.map.metadata_replicas();
     let nodes = map.nodes.iter().map(|(node, info)| v1::Node {

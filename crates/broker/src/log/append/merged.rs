@@ -18,7 +18,8 @@ use crate::routing::merger::{Collecting, InFlight, MergeKey, Merged, SmallPublis
 use crate::routing::router::Routing;
 
 impl Cluster {
-    /// Returns a guard if no publish with this key is in flight. Hold it while appending alone.
+    /// Returns a guard if no publish with this key is in flight. The caller then appends its records without merging,
+    /// and holds the guard meanwhile, so that later publishes are merged.
     pub(crate) fn append_alone(&self, key: MergeKey) -> Option<InFlight<MergeKey, Waiter>> {
         self.appends.begin_if_idle(key)
     }
@@ -43,11 +44,13 @@ impl Cluster {
         }
     }
 
+    /// Waits for the collected publishes, appends them as one batch, and sends each caller the result for its records.
     async fn send_merged(self: Arc<Self>, partition: Partition, routing: Routing, all: Collecting<MergeKey, Waiter>) {
         let arrived = Instant::now();
         let (mut waiters, in_flight) = all.finish().await;
         waiters.retain(|waiter| !waiter.result.is_closed());
         let Some(longest) = waiters.iter().map(|waiter| waiter.publish.deadline).max() else { return };
+
         let mut records = Checked::empty();
         let mut parts = Vec::new();
         let mut results = Vec::with_capacity(waiters.len());
@@ -56,8 +59,10 @@ impl Cluster {
             results.push((count(&records), count(&publish.records), result));
             records.extend_with(publish.records);
         }
+
         let outcome = self.append_records(&partition, &records, parts, (routing, longest, arrived)).await;
         drop(in_flight);
+
         let mut records = records.into_records();
         for (position, count, result) in results {
             let merged = match &outcome {
@@ -89,7 +94,8 @@ impl Cluster {
                 Append::of_producers(partition, &batch, parts, time_ms, arrived)
             }
         };
-        // One attempt: after a refusal, each caller waits for a leader by its own deadline.
+        // Try only once. After a refusal, each caller appends its own records, and waits for a leader until its own
+        // deadline.
         self.append(partition, append, routing, OnElection::Fail, deadline).await
     }
 }

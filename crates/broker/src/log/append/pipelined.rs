@@ -34,7 +34,8 @@ impl Cluster {
             let submitted = deadline.limit(cluster.router.submit(target.target(), command, Routing::Direct, deadline));
             submitted.await.unwrap_or_else(|_| Err(RouteError::Unknown("the partition's queue is slow".to_owned())))
         });
-        // The first poll fixes the place. It is unconstrained, or it might yield before that.
+        // The first poll gives the batch its place in the order. It is exempt from tokio's budget, which could make it
+        // yield before it has that place.
         let submitted = match futures::poll!(unconstrained(submitting.as_mut())) {
             Poll::Ready(submitted) => Either::Left(ready(Ok(submitted))),
             Poll::Pending => Either::Right(spawn_scoped(submitting)),

@@ -7,7 +7,8 @@ use quorate_model::Reason;
 
 use crate::platform::error::ApiError;
 
-/// Whether an update changes a field. `holds`: the field is set in the request.
+/// Whether an update changes a field. `holds` says whether the request sets the field, which decides if there is no
+/// mask.
 pub(crate) fn is_meant(mask: Option<&FieldMask>, field: &str, holds: bool) -> bool {
     match mask.filter(|mask| !mask.paths.is_empty()) {
         Some(mask) => mask.paths.iter().any(|path| path == field),

@@ -10,7 +10,8 @@ use crate::log::read::Start;
 use crate::platform::error::ApiError;
 use crate::platform::partition::Partition;
 
-/// The partitions that a request names, each with its position as parsed by `read`, or else `default`.
+/// Returns the index and the position of each partition that a request names. `read` parses a position, and `default`
+/// gives that of a partition without one. A partition that is named twice is refused.
 pub(crate) fn named(
     named: Vec<v1::PartitionPosition>,
     default: impl Fn() -> Result<Start, ApiError>,

@@ -23,7 +23,8 @@ impl Cluster {
         self.offset_within(partition, start, field, false, deadline).await
     }
 
-    /// Like [`Cluster::offset_in`]. With `uncommitted`, the log doesn't end at an open Kafka transaction.
+    /// Like [`Cluster::offset_in`]. With `uncommitted`, the log includes the records from the first open Kafka
+    /// transaction on.
     pub(crate) async fn offset_within(
         &self,
         partition: &Partition,

@@ -1,7 +1,8 @@
 //! Reads the next batches of a fetch, within the memory that slow readers may hold together (ADR 0110).
 //!
-//! A stream whose batch gets no memory waits while other readers release some. If they have stalled, it keeps only a
-//! small part of the batch, and reads it again for the next part. A single large message waits until it fits.
+//! A client's stream may be read slowly, so its batches need a reservation of memory. If none is free, the stream waits
+//! for other readers to release some. If those readers have stalled, it keeps only a small part of the batch, and reads
+//! the batch again for the next part. A single large message can't be split, and waits until it fits.
 
 use std::ops::Range;
 
@@ -29,13 +30,14 @@ fn memory_of(batches: &[StoredBatch]) -> usize {
     batches.iter().map(|it| it.batch.len()).sum::<usize>() + batches.iter().map(decoded_bytes).max().unwrap_or(0)
 }
 
-/// The memory of an item that another node must announce to a stream: a message that may need a reservation.
+/// The memory that an item needs, if it is one message so large that the receiving node may have to reserve memory for
+/// it. The sending node announces that size before it sends the item.
 pub(crate) fn bytes_to_announce(item: &Fetched) -> Option<usize> {
     let Fetched::Batch(batch) = item else { return None };
     (batch.count == 1).then(|| memory_of(std::slice::from_ref(batch))).filter(|bytes| *bytes > UNRESERVED_BYTES.start)
 }
 
-/// A response of the node that leads.
+/// A response of the node whose replica is read.
 pub(super) enum Received {
     Item(Fetched),
     /// The memory that the next item needs.
@@ -44,7 +46,8 @@ pub(super) enum Received {
 
 type Responses = BoxStream<'static, Result<Received, ApiError>>;
 
-/// Receives an announced message only once its memory is reserved, and counts it until the reader asks for more.
+/// Turns another node's responses into items. After an announcement, it receives the next item only once the announced
+/// memory is reserved, and keeps that reservation until the reader asks for another item.
 pub(super) fn counted(responses: Responses, reads: Reads) -> BoxStream<'static, Result<Fetched, ApiError>> {
     let next = async |(mut responses, reads, mut held): (Responses, Reads, Option<Ahead>)| {
         drop(held.take());
@@ -66,7 +69,8 @@ pub(super) fn counted(responses: Responses, reads: Reads) -> BoxStream<'static, 
 }
 
 impl LogTail {
-    /// Reads batches from `next` on into `ready`. May return without any, and is then called again.
+    /// Reads batches from `next` on into `ready`. If they need more memory than it could reserve, it only notes their
+    /// size and leaves `ready` empty. The caller then calls it again, and that call waits for the memory.
     pub(super) async fn read_ahead(&mut self) -> Result<(), ApiError> {
         let is_large = self.needed_bytes > self.options.reads.unreserved_bytes();
         let turn = if is_large { self.options.reads.turn().await } else { None };
@@ -75,6 +79,7 @@ impl LogTail {
         if has_waited {
             self.await_memory(&mut ahead).await?;
         }
+
         let mut read = self.read(ahead.bytes).await?;
         let reads = &self.options.reads;
         if !reads.is_stream() {
@@ -83,6 +88,7 @@ impl LogTail {
             self.ahead = Some((ahead, None));
             return Ok(());
         }
+
         self.needed_bytes = memory_of(&read);
         let is_small = self.needed_bytes <= reads.unreserved_bytes();
         let turn = if is_small { None } else { turn.or_else(|| reads.try_turn()) };
@@ -100,13 +106,15 @@ impl LogTail {
         } else {
             return Ok(());
         }
+
         self.ready = read.into();
         self.ahead = Some((ahead, turn));
         self.message_bytes = None;
         Ok(())
     }
 
-    /// Waits until the memory of the last read is reserved, or a part of a batch should be read instead.
+    /// Waits until the memory that the last read has needed is reserved. If that read can be split, the wait also ends
+    /// after a time limit, or once the other readers have stalled.
     async fn await_memory(&mut self, ahead: &mut Ahead) -> Result<(), ApiError> {
         ahead.reserve(0);
         let until = Instant::now() + READ_MEMORY_WAIT_MAX;
@@ -125,7 +133,8 @@ impl LogTail {
         }
     }
 
-    /// The first messages of `batches` that need no reservation, stored and decoded together; at least one.
+    /// Returns the first messages of `batches`, as many as need no reservation for their stored and decoded forms
+    /// together. It returns at least one message.
     fn first_part(&self, mut batches: Vec<StoredBatch>) -> Result<Vec<StoredBatch>, ApiError> {
         let bytes = self.options.reads.unreserved_bytes() / 2;
         let mut sum = 0;
@@ -151,7 +160,8 @@ impl LogTail {
         })
     }
 
-    /// Splits each larger batch, from `next` on, into at most `parts_max` parts of about `bytes` when decoded.
+    /// Splits each batch whose decoded size exceeds `bytes` into parts of about that size, from the offset `next` on.
+    /// Keeps only the first `parts_max` parts of each batch.
     fn in_parts(
         &self,
         batches: Vec<StoredBatch>,
@@ -195,7 +205,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn paused_readers_of_another_node_hold_no_more_large_messages_than_fit() {
+    async fn a_large_message_from_another_node_is_received_only_once_its_memory_is_reserved() {
         let reads = Reads::new(100, 2 << 20);
         let mut sending = reads.ahead(0);
         assert!(sending.covers_whole(4 << 20) && !reads.ahead(0).covers_whole(1 << 20), "all that senders may take");

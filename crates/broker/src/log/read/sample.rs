@@ -102,7 +102,7 @@ async fn try_on<T: Default>(
         let (records, _memory) = cluster.reads.decoder().records(&stored, partition.id).await?;
         for (offset, record) in records {
             if offset >= fetch.start {
-                // The exact cost is known only to `visit`.
+                // Let other tasks run. The cost is estimated from the size, because `visit` doesn't report it.
                 pace(32 * record.data.len()).await;
                 visit(&mut tried, partition, offset, record);
             }

@@ -1,7 +1,7 @@
 //! [`Checked`]: messages that have passed the rules of their topic. An append takes no others.
 //!
-//! Only `TopicRules` can wrap a message. The methods here regroup, encode and attribute checked messages, and change
-//! nothing that a rule looks at.
+//! Only `TopicRules` can wrap a message. The methods here regroup and encode checked messages, and record who has
+//! published them. They change nothing that a rule looks at.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -69,8 +69,9 @@ impl Checked<RecordBatch> {
         self.0.published_by(publisher).map(Checked)
     }
 
-    /// Marks the source topic of each record that `is_forged` as a mere claim. The batch is rebuilt, with `publisher`
-    /// as the publisher of all records, only if it has such a record.
+    /// In each record for which `is_forged` is true, renames the attribute that names its source topic, so that readers
+    /// see it as an unverified claim. The batch is rebuilt only if it has such a record, and then names `publisher` as
+    /// the publisher of all records.
     pub(crate) fn distrusting_source_topics(
         self,
         to: PartitionId,

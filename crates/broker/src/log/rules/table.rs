@@ -16,28 +16,29 @@ pub(crate) enum Origin {
     Transaction,
     Route,
     DeadLetter,
-    /// The question about an overdue half message, with the key and the data of its first message.
+    /// The broker's question to a producer about a half message that is still undecided. The question carries the key
+    /// and the data of the first message that is held back.
     CheckBack,
-    /// The occurrence of a schedule.
+    /// The message that a schedule publishes at one of its times.
     Schedule,
     /// An event of the audit log, whose topic only the broker writes.
     Audit,
 }
 
-/// A demand of a topic on its messages.
+/// A condition that a topic sets for its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
     /// The message is within the topic's size limit, and within the limits for keys and attributes.
     Size,
     /// Retention by age doesn't remove the message before it is due.
     Delay,
-    /// In a topic with a local retention, it has no priority and no delay.
+    /// In a topic whose older messages move to the tier, the message has no priority and no delay.
     Tier,
-    /// In a compacted topic, it has a key, and no priority, delay or expiry.
+    /// In a compacted topic, the message has a key, and no priority, delay or expiry.
     Compaction,
-    /// In a keyed topic, or one with another partitioner than the default, it is in its key's partition.
+    /// In a keyed topic, or in one whose partitioner isn't the default, the message is in its key's partition.
     KeyPlacement,
-    /// It matches the topic's schema.
+    /// The message matches the topic's schema.
     Schema,
 }
 
@@ -45,15 +46,16 @@ pub(super) enum Rule {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Refuse,
-    /// The batch's parser refuses it, so that the batch needn't be decoded.
+    /// The parser of the message's batch refuses it, so that the rules needn't decode the batch.
     RefuseInParser,
-    /// Only a keyed topic refuses it: Kafka producers choose partitions themselves.
+    /// Only a keyed topic refuses the message, because Kafka's producers choose partitions themselves.
     RefuseIfKeyed,
-    /// Its request is refused, or else stored and counted: see `LongDelays`.
+    /// The whole request is refused if its client can handle that. Otherwise the message is stored, and counted in a
+    /// metric. See `LongDelays`.
     RefuseOrCount,
-    /// It is changed to fit.
+    /// The message is changed so that it obeys the rule.
     Adapt,
-    /// It is stored, or no message of this origin can break the rule.
+    /// The rule isn't checked: either the message is stored anyway, or no message of this origin can break the rule.
     None,
 }
 
@@ -64,6 +66,7 @@ impl Rule {
 
     pub(super) fn effect(self, origin: Origin) -> Effect {
         use Origin::{Audit, Batch, Blob, CheckBack, DeadLetter, Kafka, Publish, Route, Schedule, Transaction};
+
         // No rule refuses a dead letter, a check-back or an audit event: it has no sender to tell, and no other place
         // to go.
         match self {

@@ -35,7 +35,7 @@ fn a_delay_is_refused_from_one_millisecond_past_the_retention() {
 }
 
 #[test]
-fn a_long_delay_refuses_its_neighbours_only_if_the_client_expects_that() {
+fn a_long_delay_refuses_a_batch_with_valid_messages_only_if_its_client_can_send_them_again() {
     let name = TopicName::parse("jobs").unwrap();
     for origin in [Origin::Batch, Origin::Transaction] {
         let refused_position = |delays_ms: &[u64], can_retry_rest| {

@@ -12,12 +12,15 @@ use tracing::{debug, error, info, warn};
 
 use crate::platform::metrics::tasks::TaskMetrics;
 
-/// A failure lasts if so many attempts for its subject have failed, over this time, without a success between them.
+/// A failure counts as lasting once this many attempts for its subject have failed, with no success between them.
 const LASTS_AFTER_ATTEMPTS: u32 = 3;
+/// The failed attempts must also span at least this time.
 pub(super) const LASTS_AFTER: Duration = Duration::from_secs(10);
-/// Every task tries again within this time. A later failure is a new one: some tasks report no success.
+/// Every task repeats a failed attempt within this time. So a failure after a longer silence is counted as a new one,
+/// which matters for tasks that don't report their successes.
 pub(crate) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
-/// A subject without a report for this long, and for three of its intervals, was deleted or has moved to another node.
+/// A failure is forgotten if its subject has had no report for this long, and for three times the interval between its
+/// last attempts. The subject was then deleted, or has moved to another node.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// How long a panic is reported.
 pub(super) const PANIC_KEPT: Duration = Duration::from_secs(3_600);
@@ -64,7 +67,7 @@ impl Failures {
         Self { tasks: Mutex::default(), metrics, repeats: Repeats::default() }
     }
 
-    /// Gives a task its series, so that its first failure shows as an increase from 0.
+    /// Creates a task's series in the counter of failures, so that its first failure shows as an increase from 0.
     pub(super) fn register(&self, task: &'static str) {
         self.tasks.lock().entry(task).or_insert_with(|| {
             self.metrics.failures.with_label_values(&[task]).reset();
@@ -79,6 +82,7 @@ impl Failures {
         if cause.is_none() && failing.is_empty() {
             return;
         }
+
         let subject = subject.to_string();
         let Some(why) = cause else {
             if failing.remove(&subject).is_some_and(|failure| failure.lasts()) {
@@ -86,14 +90,17 @@ impl Failures {
             }
             return;
         };
+
         self.metrics.failures.with_label_values(&[task]).inc();
         debug!(task, subject, why, "a background task has failed, and tries again");
+
         if failing.len() >= SUBJECTS_MAX {
             failing.retain(|_, failure| failure.is_recent());
         }
         if failing.len() >= SUBJECTS_MAX && !failing.contains_key(&subject) {
             return;
         }
+
         let now = Instant::now();
         let first = || Failure { first: now, last: now, attempts: 0, interval: Duration::ZERO, cause: String::new() };
         let failure = failing.entry(subject.clone()).or_insert_with(first);
@@ -104,6 +111,7 @@ impl Failures {
         failure.interval = now - failure.last;
         failure.last = now;
         failure.cause = shortened(why);
+
         if failure.lasts()
             && let Some(times) = self.repeats.note(0, task)
         {

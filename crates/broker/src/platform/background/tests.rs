@@ -8,7 +8,7 @@ use crate::platform::metrics::Metrics;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A runner, and a count of attempts. The first `faulty` attempts panic or fail.
+/// A runner with a task that counts its attempts. The first `faulty` attempts panic or fail.
 #[derive(Clone)]
 struct Planted {
     background: Background,
@@ -124,7 +124,7 @@ async fn a_worker_that_panics_ends_after_a_pause() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_subject_that_panics_or_hangs_does_not_stop_the_others() {
+async fn a_panic_or_hang_in_the_work_for_one_partition_does_not_stop_the_rest_of_the_pass() {
     let planted = Planted::new(u32::MAX);
     let served = Arc::new(AtomicU32::new(0));
     planted.background.every(
@@ -198,7 +198,7 @@ async fn failing_subjects_are_limited_and_forgotten_when_their_attempts_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn isolated_failures_are_no_lasting_one() {
+async fn failures_further_apart_than_the_retry_interval_are_not_reported_as_lasting() {
     for (interval, lasts) in [(RETRY_INTERVAL_MAX, true), (RETRY_INTERVAL_MAX + SECOND, false)] {
         let planted = Planted::new(0);
         for attempt in 1..=5 {
@@ -240,7 +240,7 @@ async fn a_repeated_task_runs_at_the_times_that_its_passes_return() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_following_task_wakes_only_for_what_its_last_pass_asked() {
+async fn a_task_that_watches_a_value_wakes_only_at_the_time_or_change_that_its_last_pass_asked_for() {
     let planted = Planted::new(0);
     let value = watch::Sender::new(());
     planted.background.follow("task", value.subscribe(), planted.clone(), |planted, (): &mut ()| {

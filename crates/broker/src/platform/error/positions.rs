@@ -1,8 +1,9 @@
-//! The fact `positions`: the messages of a batch that have caused its refusal.
+//! The error metadata `positions`, which lists the messages of a batch that have caused its refusal.
 
 use super::ApiError;
 
-/// The length at which a list of positions ends. A longer one would be cut.
+/// No more positions are added once the list has this many bytes. A much longer list would be cut in the middle, to fit
+/// into the response's headers.
 const POSITIONS_BYTES: usize = 1_000;
 
 impl ApiError {

@@ -15,7 +15,7 @@ const FRAME_BYTES: usize = 300;
 /// Shortens the message, and then the longest metadata values, until the status fits.
 pub(super) fn shorten(message: &mut String, facts: &mut BTreeMap<String, String>) {
     cut(message, MESSAGE_BYTES_MAX);
-    // The message is sent twice: percent-encoded, and in the Base64 details, which also hold the metadata.
+    // The message is sent twice: percent-encoded in one header, and with the metadata in the Base64 of another.
     let encoded: usize =
         message.bytes().map(|byte| if (b' '..=b'~').contains(&byte) && byte != b'%' { 1 } else { 3 }).sum();
     let budget = ((HEADER_BYTES_MAX - encoded) / 4 * 3).saturating_sub(message.len() + FRAME_BYTES);

@@ -1,6 +1,8 @@
 //! [`Uncommitted`]: the partitions that a member of a consumer group owns, and in which the group has never committed.
 //!
-//! Their lag is unknown, because each client chooses its own start. But a member gets all records that arrive later.
+//! The group's lag in such a partition is unknown, because each client chooses where it starts. But the member must get
+//! every record that arrives after it was first seen. So if such a record exists and nothing is committed, the group is
+//! behind.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,11 +14,12 @@ use tokio::time::Instant;
 
 use super::TRENDS_MAX;
 
-/// By the name of the group. At most [`TRENDS_MAX`] partitions are watched, and each group gets an equal share.
+/// The watched partitions, by the group's name and the partition. At most [`TRENDS_MAX`] are watched, and each consumer
+/// group gets an equal part of that limit.
 #[derive(Default)]
-pub(crate) struct Uncommitted(Mutex<BTreeMap<(String, PartitionId), Watched>>);
+pub(crate) struct Uncommitted(Mutex<BTreeMap<(String, PartitionId), WatchedPartition>>);
 
-struct Watched {
+struct WatchedPartition {
     /// The end of the log at the first sample.
     end_offset: u64,
     /// When a sample first found a readable record after that end.
@@ -30,7 +33,8 @@ impl Uncommitted {
         all.iter().filter(|(_, it)| it.grown_at.is_none()).map(|((_, id), it)| (*id, it.end_offset)).collect()
     }
 
-    /// Adds a sample of all such partitions of each group, and forgets the others.
+    /// Adds a sample. `groups` lists each consumer group with its partitions that have no committed offset, and `logs`
+    /// describes their logs. Partitions that are no longer listed are forgotten.
     pub(crate) fn set(&self, groups: &[(&str, Vec<PartitionId>)], logs: &BTreeMap<PartitionId, LogRange>) {
         let ranked = groups.iter().flat_map(|(name, ids)| ids.iter().enumerate().map(|(rank, id)| (rank, *name, *id)));
         let mut ranked: Vec<_> = ranked.collect();
@@ -40,7 +44,7 @@ impl Uncommitted {
         for (_, name, id) in ranked.into_iter().take(TRENDS_MAX) {
             let key = (name.to_owned(), id);
             let log = logs.get(&id);
-            let first = log.map(|log| Watched { end_offset: log.end_offset, grown_at: None });
+            let first = log.map(|log| WatchedPartition { end_offset: log.end_offset, grown_at: None });
             let Some(mut watched) = earlier.remove(&key).or(first) else { continue };
             if log.and_then(|log| log.unread.get(&watched.end_offset)).is_some_and(|it| it.age_ms.is_some()) {
                 watched.grown_at.get_or_insert_with(Instant::now);
@@ -66,14 +70,14 @@ mod tests {
         PartitionId::new(TopicId::new(1), index)
     }
 
-    /// A log with a readable record after offset 0 if `age_ms` is present.
+    /// A log that has a readable record from offset 0 on if `age_ms` is set, and otherwise only unreadable records.
     fn log(end_offset: u64, age_ms: Option<u64>) -> LogRange {
         let unread = BTreeMap::from([(0, Unread { age_ms, ..Unread::default() })]);
         LogRange { end_offset, unread, ..LogRange::default() }
     }
 
     #[test]
-    fn a_partition_with_only_aborted_records_is_not_reported() {
+    fn a_partition_without_a_committed_offset_is_reported_only_once_it_gets_a_readable_record() {
         let uncommitted = Uncommitted::default();
         let id = partition(0);
         for (log, reported) in [(log(0, None), 0), (log(5, None), 0), (log(6, Some(1)), 1)] {

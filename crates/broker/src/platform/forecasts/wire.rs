@@ -12,7 +12,7 @@ pub(crate) fn decode(v1::Forecast { time, window, warning }: v1::Forecast) -> Fo
     Forecast { time, window: window.unwrap_or_default(), warning }
 }
 
-/// A message with the two forecasts of a backlog.
+/// A protobuf message with a backlog's two forecasts: when it is caught up, and when it begins to lose messages.
 pub(crate) trait HasForecast {
     fn forecast(&self) -> BacklogForecast;
     fn set_forecast(&mut self, forecast: BacklogForecast);

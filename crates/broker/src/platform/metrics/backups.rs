@@ -9,7 +9,7 @@ pub(super) fn render(node: &NodeState<'_>) -> Result<String, prometheus::Error> 
     let registry = Registry::new();
     let make = MetricFactory { registry: &registry };
     let last = LastBackup::of(node.map);
-    // Rounded up, because 0 means that there is none.
+    // The age is at least 1, because 0 means that there is no backup.
     let age = last.map_or(0, |it| node.env.wall_clock_ms().saturating_sub(it.complete_ms).div_ceil(1_000).max(1));
     let help = "Time since the last complete backup, or since the first if none was complete; 0 if there is none.";
     make.gauge("backup_age_seconds", help)?.set(gauge_value(age));

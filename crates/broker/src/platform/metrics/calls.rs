@@ -24,20 +24,20 @@ pub(crate) const ACCESS_LOG: &str = "quorate::access";
 /// Method and target of an HTTP request, kept for the access log while the gateway turns the request into a gRPC call.
 #[derive(Debug)]
 pub struct RequestLine {
-    /// The method.
+    /// The HTTP method.
     pub method: http::Method,
-    /// The target.
+    /// The request's target, whose path is logged.
     pub uri: http::Uri,
 }
 
-/// Writes a line of the access log. Calls of other nodes have no address, and get none.
+/// Writes a line of the access log. A call without an `ip` comes from another node, and isn't logged.
 pub fn log_access((method, path): (&str, &str), code: Code, latency: Duration, ip: Option<IpAddr>, user: &str) {
     if let Some(ip) = ip {
         debug!(target: ACCESS_LOG, path, method, status = spelled(code), ?latency, %ip, user);
     }
 }
 
-/// Calls by name.
+/// The metrics of gRPC calls, labelled with the name of the RPC.
 pub(crate) struct Calls {
     /// Labelled with codes such as `NotFound`, for existing dashboards and alerts.
     requests: IntCounterVec,
@@ -96,7 +96,7 @@ fn client_paths() -> BTreeMap<String, String> {
 }
 
 fn files() -> Vec<FileDescriptorProto> {
-    // Reflection serves the same bytes, and refuses to start if they can't be read.
+    // An error can be ignored here: gRPC reflection decodes the same bytes, and the node doesn't start if that fails.
     FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).map(|set| set.file).unwrap_or_default()
 }
 
@@ -143,11 +143,11 @@ impl Metrics {
 /// The client of a call, for the access log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CallOrigin {
-    /// `None`: another node.
+    /// The client's address; `None` if the caller is another node.
     pub(crate) address: Option<IpAddr>,
     /// The caller's name, if the access log is written.
     pub(crate) name: Option<String>,
-    /// `None`: the call came by gRPC.
+    /// The HTTP request that the gateway has turned into this call; `None` if the client used gRPC.
     pub(crate) http: Option<Arc<RequestLine>>,
 }
 

@@ -50,7 +50,7 @@ impl CleanupMetrics {
     }
 }
 
-/// A node's part of the last erasure.
+/// The work that the last erasure has still left to do on this node.
 #[derive(Clone, Copy)]
 pub(crate) struct ErasureFigures {
     pub(crate) is_pending: bool,
@@ -65,8 +65,8 @@ fn is_blocked_queue(status: &CleanupStatus, bytes: u64) -> bool {
     kept_bytes >= BLOCKED_BYTES_MIN
 }
 
-/// `led` are the partitions that this node leads, and `topics` their topics. `queue_bytes` has the size of each that
-/// belongs to a queue, and 0 for the others.
+/// Renders the metrics of queues, rewrites, erasure and the tier. The three slices have one entry for each partition
+/// that this node leads: its status, the name of its topic, and its size if it belongs to a queue, or else 0.
 pub(crate) fn render(
     led: &[CleanupStatus],
     topics: &[&str],
@@ -75,6 +75,7 @@ pub(crate) fn render(
 ) -> Result<String, prometheus::Error> {
     let registry = Registry::new();
     let make = MetricFactory { registry: &registry };
+
     let count = |is: &dyn Fn(&CleanupStatus) -> bool| gauge_value(led.iter().filter(|it| is(it)).count());
     make.gauge("queue_full_partitions", "Partitions of queues, led by this node, that refuse publishers.")?
         .set(count(&|it| it.full));
@@ -84,6 +85,7 @@ pub(crate) fn render(
     make.gauge("rewriting_partitions", help)?.set(count(&|it| !["", "failed"].contains(&it.activity.as_str())));
     let help = "Bytes that were appended since the last compaction, in the compacted partitions that this node leads.";
     make.gauge("uncompacted_bytes", help)?.set(gauge_value(led.iter().map(|it| it.uncompacted_bytes).sum::<u64>()));
+
     let help = "The longest time for which a rewrite in a partition led by this node has waited, by what it waits for.";
     let blocked = make.gauges("rewrite_blocked_seconds", help, &["reason"])?;
     for reason in REASONS {
@@ -92,6 +94,7 @@ pub(crate) fn render(
             .with_label_values(&[reason])
             .set(waiting.filter_map(|it| Some(it.blocked_for?.seconds)).max().unwrap_or(0));
     }
+
     let help = "The longest time for which a queue's partition led by this node couldn't free 64 MiB or more.";
     let blocked = make.gauges("queue_blocked_seconds", help, &["reason"])?;
     for reason in QUEUE_REASONS {
@@ -101,12 +104,14 @@ pub(crate) fn render(
             .with_label_values(&[reason])
             .set(waiting.filter_map(|it| Some(it.blocked_for?.seconds)).max().unwrap_or(0));
     }
+
     make.gauge("erasure_pending", "1 while this node's files may hold messages that the last erasure covers.")?
         .set(erasure.is_pending.into());
     let help = "Replicas on this node in which the last erasure may have left replaced values.";
     make.gauge("erasure_uncompacted_replicas", help)?.set(gauge_value(erasure.uncompacted_replicas));
     let help = "Blobs that no message named at the last erasure, and that are still stored. One node counts them.";
     make.gauge("erasure_unused_blobs", help)?.set(gauge_value(erasure.unused_blobs));
+
     let help = "Jobs that no subscription takes, and unhandled dead letters that retention removes within a day.";
     let waiting = make.gauges("topic_unhandled_messages", help, &["topic"])?;
     let help = "Messages of a queue or its dead-letter topic that were removed although nobody had handled them.";
@@ -121,6 +126,7 @@ pub(crate) fn render(
         removed.with_label_values(&[topic]).inc_by(unhandled.removed_messages);
         reported.with_label_values(&[topic]).add(unhandled.reported.into());
     }
+
     super::tier::of_led(&make, &Vec::from_iter(led.iter().filter_map(|it| it.tier.as_ref())))?;
     encode(&registry)
 }
@@ -139,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_is_blocked_once_it_keeps_many_bytes_that_are_no_backlog() {
+    fn a_queue_counts_as_blocked_once_it_keeps_64_mib_besides_its_backlog() {
         for reason in ["no_subscription", "snapshot"] {
             assert!(is_shown(reason, BLOCKED_BYTES_MIN, 0), "{reason}");
             assert!(!is_shown(reason, BLOCKED_BYTES_MIN - 1, 0), "{reason}");

@@ -11,7 +11,7 @@ use quorate_model::partition::subscription::deliver::AckLatency;
 use super::{MetricFactory, opts};
 use crate::platform::limits::LATENCY_SUBSCRIPTIONS_MAX;
 
-/// From a fast handler to a backlog of a day, in seconds.
+/// The upper limits of the latency buckets in seconds. They reach from a fast handler to a backlog of a day.
 const BUCKETS: [f64; 17] =
     [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1_800.0, 7_200.0, 86_400.0];
 
@@ -31,7 +31,8 @@ pub(crate) struct Deliveries {
     push_requests: IntCounterVec,
 }
 
-/// One dispatch actor's share of a subscription's histograms. An observation takes no lock and no atomic operation.
+/// One dispatch actor's buffer for a subscription's latency histograms. An observation takes no lock and no atomic
+/// operation.
 pub(crate) struct Latencies {
     publish_to_ack: LocalHistogram,
     delivery_to_ack: LocalHistogram,

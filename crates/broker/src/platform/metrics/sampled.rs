@@ -8,7 +8,8 @@ use prometheus::core::Metric as _;
 use super::{Metrics, encode, text};
 
 impl Metrics {
-    /// The counters and histograms in the text format of Prometheus. Gauges may be outdated.
+    /// Renders the registered metrics in the text format of Prometheus. Only the counters and histograms are current,
+    /// because most gauges are updated only at a scrape.
     pub(crate) fn render_counters(&self) -> String {
         text(encode(&self.registry))
     }

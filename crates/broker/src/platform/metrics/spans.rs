@@ -17,7 +17,7 @@ use tracing::debug;
 
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
 
-/// Spans for one batch or transaction, at most.
+/// The most spans that are recorded for one batch or transaction.
 const SPANS_MAX: usize = 256;
 
 /// How long a node that stops waits for the collector.
@@ -48,7 +48,8 @@ impl Drop for Exporter {
     }
 }
 
-/// The spans of one write, one per publishing span. They end as errors unless [`Spans::stored`] is called.
+/// The spans of one write: one for each distinct span in which its messages were published. They end as errors unless
+/// [`Spans::stored`] is called.
 pub(crate) struct Spans(Vec<Span>);
 
 impl Spans {
@@ -60,10 +61,10 @@ impl Spans {
     /// Begins the spans of a request for a group commit.
     pub(crate) fn commit<'a>(
         topic: &TopicName,
-        home: PartitionId,
+        primary: PartitionId,
         batches: impl IntoIterator<Item = &'a Payload>,
     ) -> Self {
-        Self::begin("commit", topic, home, || {
+        Self::begin("commit", topic, primary, || {
             batches.into_iter().flat_map(|batch| batch.batch()?.records()).flatten().collect()
         })
     }
@@ -137,7 +138,7 @@ fn sampled(record: &Record) -> Option<Context> {
 struct Attributes<'a>(&'a Record);
 
 impl Extractor for Attributes<'_> {
-    /// Google's Pub/Sub clients put a prefix before the names.
+    /// Finds a trace attribute. Google's Pub/Sub clients put the prefix `googclient_` before its name.
     fn get(&self, key: &str) -> Option<&str> {
         let found = self.0.attributes.iter().find(|(name, _)| name.trim_start_matches("googclient_") == key);
         found.map(|(_, value)| value.as_str())

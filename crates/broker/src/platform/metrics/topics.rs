@@ -20,12 +20,12 @@ const OTHERS: &str = "(others)";
 /// Counters per topic. A topic stays in the series that it was first counted in, so that no counter ever decreases.
 #[derive(Default)]
 pub(crate) struct Topics {
-    known: RwLock<Known>,
+    known: RwLock<KnownTopics>,
     others: Arc<Traffic>,
 }
 
 #[derive(Default)]
-struct Known {
+struct KnownTopics {
     by_name: BTreeMap<String, Arc<Traffic>>,
     /// How many topics have their own series.
     own: usize,
@@ -42,7 +42,7 @@ struct Traffic {
     messages_exported: AtomicU64,
 }
 
-/// Name, meaning and value of a counter.
+/// A counter's name, its help text, and the function that selects its value.
 type Counter = (&'static str, &'static str, fn(&Traffic) -> &AtomicU64);
 
 impl Topics {
@@ -79,6 +79,7 @@ impl Topics {
     pub(super) fn render(&self, map: &ClusterMap) -> Result<String, prometheus::Error> {
         self.keep(|topic| map.topic(topic).is_some());
         map.topics.values().for_each(|topic| drop(self.of(topic.name.as_str())));
+
         let registry = Registry::new();
         let make = MetricFactory { registry: &registry };
         let counters: [Counter; 4] = [
@@ -88,7 +89,7 @@ impl Topics {
             ("bytes_out", "Bytes sent to readers and subscribers at this node.", |traffic| &traffic.bytes_out),
         ];
         let known = self.known.read();
-        // Few topics are copied, so these have a series only from their first message on.
+        // Few topics are mirrored or backed up, so these counters get a topic's series only with its first message.
         let of_copies: [Counter; 2] = [
             ("messages_imported", "Messages that mirrors and restores have written through this node.", |traffic| {
                 &traffic.messages_imported
@@ -97,6 +98,7 @@ impl Topics {
                 &traffic.messages_exported
             }),
         ];
+
         let all = counters.map(|it| (it, 0)).into_iter().chain(of_copies.map(|it| (it, 1)));
         for ((name, help, number), least) in all {
             let series = make.counters(&format!("topic_{name}_total"), help, &["topic"])?;

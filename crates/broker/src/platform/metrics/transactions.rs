@@ -44,7 +44,8 @@ impl Transactions {
         })
     }
 
-    /// Counts the verdict on a request.
+    /// Counts the outcome of a request that a partition has committed: a transaction, a half message, a decision on
+    /// one, or a publish with deduplication ids.
     pub(crate) fn count(&self, request: &Request, verdict: &Verdict) {
         let outcome = match (verdict, request) {
             (Verdict::Deferred, _) | (_, Request::Append { .. }) => return,
@@ -69,7 +70,7 @@ impl Transactions {
         total.bytes += u64::from(bytes);
     }
 
-    /// Counts a copy that a topic refused while other topics of the route took theirs.
+    /// Counts a routed message that the topic `to` has refused, while the route's other destinations have accepted it.
     pub(crate) fn count_left_out(&self, route: SubscriptionId, to: TopicId) {
         self.routed.lock().entry((route, to)).or_default().left_out += 1;
     }
@@ -119,9 +120,9 @@ impl Transactions {
 fn pending(make: &MetricFactory, node: &NodeState<'_>) -> Result<(), prometheus::Error> {
     let held = make.gauge("half_messages", "Half messages that wait for a decision.")?;
     let held_age = make.gauge("half_messages_oldest_seconds", "Age of the oldest half message; 0 if there is none.")?;
-    let staged = make
+    let outgoing = make
         .gauge("outgoing_messages", "Committed messages of transactions and routes that aren't in their topics yet.")?;
-    let staged_age =
+    let outgoing_age =
         make.gauge("outgoing_oldest_seconds", "Age of the oldest outgoing message; 0 if there is none.")?;
     let now_ms = node.env.wall_clock_ms();
     let age = |time_ms: u64| gauge_value(now_ms.saturating_sub(time_ms) / 1_000);
@@ -132,8 +133,8 @@ fn pending(make: &MetricFactory, node: &NodeState<'_>) -> Result<(), prometheus:
                 held_age.set(held_age.get().max(age(half.time_ms)));
             }
             for (_, batch) in machine.outgoing().staged() {
-                staged.add(batch.batch.count().into());
-                staged_age.set(staged_age.get().max(age(batch.time_ms)));
+                outgoing.add(batch.batch.count().into());
+                outgoing_age.set(outgoing_age.get().max(age(batch.time_ms)));
             }
         });
     }

@@ -15,7 +15,8 @@ use crate::platform::error::ApiError;
 const KEY_PURPOSE: &str = "quorate blob part";
 const INDEX_PURPOSE: &str = "quorate blob index";
 
-/// Encrypts a part. `context` ties it to its object and its position.
+/// Encrypts one part of an object. `context` names the object and the part's position, and is needed to decrypt it, so
+/// that a part can't be moved elsewhere unnoticed.
 pub(crate) fn encrypt(keys: &KeyFile, context: &str, content: &[u8]) -> Bytes {
     let key: Secret = random();
     let wrapped = keys.current().wrap(KEY_PURPOSE, &key);
@@ -52,7 +53,8 @@ pub(crate) fn has_current_key(keys: &KeyFile, stored: &[u8]) -> bool {
     wrapped.is_some_and(|it| keys.decrypt(KEY_PURPOSE, it).is_ok_and(|(_, key)| key.id() == keys.current().id()))
 }
 
-/// The name of a content in the index. Its plain hash would tell a reader of the store whether a known file is there.
+/// The name under which the index of blobs lists the content with this hash. It is keyed, because the plain hash would
+/// tell anyone who can read the store whether a known file is there.
 pub(crate) fn index_name(keys: &KeyFile, sha256: &str) -> String {
     sha256_text(&keys.current().hash(INDEX_PURPOSE, sha256.as_bytes()))
 }

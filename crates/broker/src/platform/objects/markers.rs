@@ -1,7 +1,7 @@
 //! Markers, by which a node finds out whether the others use the same store and the same key.
 //!
-//! Each node keeps an empty object `ROOT/markers/NODE.KEY` for each of its master keys, or `NODE.none`. A node whose
-//! share isn't mounted sees only its own.
+//! Each node keeps an empty object `ROOT/markers/NODE.KEY` for each of its master keys, or `NODE.none` if it has no
+//! key. A node on which the shared file system isn't mounted sees only its own markers.
 
 use std::collections::BTreeSet;
 
@@ -17,14 +17,14 @@ const NO_KEY: &str = "none";
 pub(crate) struct Markers(BTreeSet<(NodeId, String)>);
 
 impl Markers {
-    /// Whether a marker's node isn't in the map.
+    /// Whether any marker belongs to a node that isn't in the cluster map.
     pub(crate) fn has_others_than(&self, map: &ClusterMap) -> bool {
         self.0.iter().any(|(node, _)| !map.nodes.contains_key(node))
     }
 }
 
 impl Store {
-    /// Lists the markers, and corrects this node's.
+    /// Lists all markers, after adding and deleting this node's so that they match its keys.
     pub(crate) async fn update_markers(&self, root: &str, node: NodeId) -> Result<Markers, ApiError> {
         let listed = self.list(&format!("{root}/markers")).await?;
         let parse = |name: &str| {
@@ -44,7 +44,8 @@ impl Store {
         Ok(Markers(all))
     }
 
-    /// Deletes the markers of nodes that have left the cluster. `map` must be newer than the markers.
+    /// Deletes the markers of nodes that have left the cluster. `map` must be newer than the listing of the markers, or
+    /// a node that has just joined would be taken for one that has left.
     pub(crate) async fn prune_markers(&self, root: &str, markers: &Markers, map: &ClusterMap) -> Result<(), ApiError> {
         for left in markers.0.iter().filter(|(node, _)| !map.nodes.contains_key(node)) {
             self.delete(&marker(root, left)).await?;

@@ -15,7 +15,7 @@ use quorate_encryption::KeyFile;
 pub struct BlobSettings {
     /// The store.
     pub store: Arc<dyn BlobStore>,
-    /// The first key encrypts new blobs, and all decrypt.
+    /// The master keys, if blobs are encrypted. The first key encrypts new blobs, and any of them can decrypt.
     pub keys: Option<Arc<KeyFile>>,
     /// The size of the largest blob.
     pub max_bytes: u64,
@@ -37,17 +37,17 @@ impl BlobSettings {
 pub struct TierSettings {
     /// The store. Its listings include the files of interrupted writes.
     pub store: Arc<dyn BlobStore>,
-    /// The first key encrypts new objects, and all decrypt.
+    /// The master keys, if the tier is encrypted. The first key encrypts new objects, and any of them can decrypt.
     pub keys: Option<Arc<KeyFile>>,
-    /// The file from which a node reloads them.
+    /// The file from which a running node reloads `keys`.
     pub key_file: Option<std::path::PathBuf>,
     /// Whether the node's disk is encrypted, so that it uploads nothing without a key.
     pub requires_key: bool,
-    /// The numbers.
+    /// The sizes, rates and times that limit the tier's work.
     pub limits: TierLimits,
 }
 
-/// The numbers in section `tier`.
+/// The sizes, rates and times in section `tier`.
 #[derive(Clone, Copy, Debug)]
 pub struct TierLimits {
     /// How long an object must be unused before it is deleted.
@@ -56,7 +56,7 @@ pub struct TierLimits {
     pub cache_bytes: u64,
     /// The most uploads at a time.
     pub uploads: usize,
-    /// Their common rate; 0 pauses them.
+    /// The rate of all uploads together; 0 pauses them.
     pub upload_bytes_per_second: u64,
     /// The daily download limit for checks of randomly chosen objects.
     pub check_bytes_per_day: u64,
@@ -65,7 +65,8 @@ pub struct TierLimits {
 /// Named objects that all nodes share. Names are paths with `/`. Once an operation has returned, every node must see
 /// its effect. Every operation must end within a limited time.
 pub trait BlobStore: Debug + Send + Sync {
-    /// Tells the store how to learn whether nodes of an earlier version may use it. They may look in another place.
+    /// Gives the store a function that says whether the cluster has nodes of an earlier version. Those may look for
+    /// objects under other paths, so a store may have to keep to the older layout.
     fn share_with_older(&self, _has_older_nodes: Box<dyn Fn() -> bool + Send + Sync>) {}
 
     /// Creates or replaces an object, atomically and durably.
@@ -96,9 +97,9 @@ pub trait BlobStore: Debug + Send + Sync {
 /// An object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredObject {
-    /// The full name.
+    /// The object's whole path in the store.
     pub name: String,
-    /// The size.
+    /// The object's size.
     pub bytes: u64,
     /// When it was last written, in ms since 1970, by the store's clock.
     pub modified_ms: u64,

@@ -29,7 +29,7 @@ pub struct PushPolicy {
 #[derive(Clone, Debug)]
 pub struct UrlPrefix {
     url: Url,
-    /// Whether the host stands for its subdomains.
+    /// Whether the host was written as `*.HOST`, so that it matches its subdomains, but not itself.
     is_parent: bool,
     is_any_port: bool,
 }
@@ -66,8 +66,8 @@ impl PushPolicy {
         if self.urls.iter().any(|prefix| prefix.matches(&url)) { Ok(url) } else { Err(UrlRefusal::NotListed) }
     }
 
-    /// Whether a node may connect to an address to which the host name of an allowed URL resolves. The owner of the
-    /// name controls that, so an address that isn't public must be listed. `localhost` may resolve to loopback.
+    /// Whether a node may connect to an address to which the host name of an allowed URL resolves. Whoever owns the
+    /// name chooses that address, so one that isn't public must be in `networks`. `localhost` may resolve to loopback.
     #[must_use]
     pub fn allows_address(&self, host: &str, address: IpAddr) -> bool {
         let address = address.to_canonical();
@@ -126,7 +126,7 @@ impl FromStr for Network {
 }
 
 fn parse(text: &str) -> Option<Url> {
-    // The parser would drop or reinterpret these characters.
+    // Refuse these characters, because the URL parser would silently drop or reinterpret them.
     if text.contains(|it: char| it.is_whitespace() || it.is_control() || it == '\\') {
         return None;
     }
@@ -172,6 +172,7 @@ mod tests {
         ] {
             assert!(policy.check_url(url).is_ok(), "{url}");
         }
+
         for url in [
             "http://shop.example/hooks",
             "https://shop.example:8443/hooks",
@@ -188,6 +189,7 @@ mod tests {
         ] {
             assert_eq!(policy.check_url(url), Err(UrlRefusal::NotListed), "{url}");
         }
+
         for url in [
             "",
             "shop.example/hooks",
@@ -199,6 +201,7 @@ mod tests {
         ] {
             assert_eq!(policy.check_url(url), Err(UrlRefusal::Malformed), "{url}");
         }
+
         assert_eq!(PushPolicy::default().check_url("https://shop.example/"), Err(UrlRefusal::Off));
     }
 

@@ -1,4 +1,4 @@
-//! A router without background tasks, so that a test decides what it has learned.
+//! Tests a router without background tasks, so that each test controls which map and which leaders the router knows.
 
 use std::io;
 use std::path::Path;
