@@ -10,6 +10,7 @@ mod figures;
 mod filter_changes;
 mod gathering;
 mod invariants;
+mod opening;
 mod proposing;
 mod reading;
 mod recalling;
@@ -26,7 +27,6 @@ use std::sync::atomic::AtomicBool;
 
 use futures::future::BoxFuture;
 use quorate_consensus::{Leadership, Progress, ProposeError, RaftGroup};
-use quorate_model::meta::catalog::Kind;
 use quorate_model::meta::numbered::Setting;
 use quorate_model::partition::subscription::deliver::{
     BreakerState, DeliveryLimit, DeliverySettings, Dispatcher, Gauges, SessionId, WaiterId,
@@ -34,16 +34,15 @@ use quorate_model::partition::subscription::deliver::{
 use quorate_model::partition::subscription::{Position, SubscriptionRejected};
 use quorate_model::{ClusterMap, Offset, Reply, SubscriptionId, SubscriptionInfo};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 
 use self::clock::Clock;
 use self::delays::Delays;
 use self::filter_changes::FilterNote;
 use self::gathering::AckBatching;
-use self::proposing::{SettlementGuard, confirmed, propose};
+use self::proposing::{SettlementGuard, confirmed};
 use super::activity::ConsumerStats;
-use super::beginning::begin_with_unhandled;
 use super::filtering::Filtering;
 use super::rate::Permits;
 use super::records::Records;
@@ -53,7 +52,7 @@ use super::transfer::{Queue, StoredLeases};
 use super::{DispatchCommand, PendingAck};
 use crate::platform::background::report;
 use crate::platform::error::ApiError;
-use crate::platform::limits::{CLOCK_SYNC_TIMEOUT, DISPATCH_COMMANDS_AT_ONCE, DISPATCH_READS_AT_ONCE, TIME_POLL};
+use crate::platform::limits::{DISPATCH_COMMANDS_AT_ONCE, DISPATCH_READS_AT_ONCE};
 use crate::platform::metrics::Metrics;
 use crate::platform::metrics::deliveries::Latencies;
 use crate::platform::partition::Partition;
@@ -212,113 +211,6 @@ struct DispatchLoop {
 }
 
 impl DispatchLoop {
-    async fn open(actor: Actor) -> Result<Self, End> {
-        let Actor {
-            group, partition, subscription, start, commands, gauges, consumer_stats, cluster, actor_lock, ..
-        } = actor;
-        let mut permits = actor.permits;
-        let siblings = actor.siblings;
-        let env = Arc::clone(&cluster.env);
-        let map = cluster.map.watch();
-        let metrics = Arc::clone(&cluster.metrics);
-        let settlement_guard = actor_lock.enter().await;
-        let leadership = group.watch_leadership();
-        let progress = group.progress();
-        let term = siblings.term;
-        begin_with_unhandled(&cluster, &group, &partition.label(), subscription).await.map_err(|_| End::NoQuorum)?;
-        // A late ack must not give a deleted subscription a new state, in which all its messages would be unsettled.
-        if cluster.map.current().has_ended(subscription) {
-            return Err(End::Deleted);
-        }
-        // Apply all earlier settlements before delivering: those of earlier leaders, and those that an earlier actor
-        // left uncommitted. Only the commit of a later log entry proves that they are applied. A read barrier doesn't
-        // wait for uncommitted entries.
-        propose(group.clone(), cluster.router.begin_subscription(&cluster.map.current(), subscription, start)).await?;
-        // Wait for the clocks of other nodes: a clock that runs ahead would release delayed messages early. After the
-        // timeout, use the local clock.
-        let knows_time = async {
-            while env.is_time_uncertain() {
-                tokio::time::sleep(TIME_POLL).await;
-            }
-        };
-        let _ = timeout(CLOCK_SYNC_TIMEOUT, knows_time).await;
-        if !leadership.borrow().is_self || leadership.borrow().term != term {
-            return Err(End::NotLeading);
-        }
-        let map_version = map.borrow().version;
-        let info = map.borrow().subscription_by_id(subscription).cloned().ok_or(End::Deleted)?;
-        // The count of seeks is read before the subscription's state, so that a concurrent seek is seen twice rather
-        // than missed.
-        let seeks = progress.borrow().seeks;
-        let (state, redrives) = seeks::state(&group, subscription)?;
-        let log_start = progress.borrow().log_start;
-        let is_stopped = map.borrow().delivery_revoked(&info).is_some();
-        let records = siblings.records(map.borrow().catalog.get(Kind::Subscription, info.name.as_str()).is_some());
-        let filtering = Filtering::of(&info, partition.clone(), Arc::clone(&metrics));
-        let clock = Clock::new(env);
-        let mut dispatcher = seeks::dispatcher(&info, &map.borrow(), &state, clock.now_ms());
-        if let Some(leases) = actor.stored_leases.take(group.id(), term, subscription) {
-            dispatcher.continue_leases(leases, clock.now_ms());
-        }
-        permits.set_limit(map.borrow().setting(subscription, Setting::MaxDeliveriesPerSecond));
-        Ok(Self {
-            stored_leases: actor.stored_leases,
-            has_kept_leases: actor.has_kept_leases,
-            transfer: None,
-            waiting: None,
-            loan: siblings.loan(subscription),
-            siblings,
-            subscriptions: 0,
-            map_version,
-            permits,
-            figures_at: None,
-            settlement_guard,
-            term,
-            generation: state.generation(),
-            seeks,
-            redrives,
-            latencies: metrics.deliveries.latencies(info.name.as_str()),
-            consumer_stats,
-            dispatcher,
-            records,
-            filtering,
-            filter_note: FilterNote::Check,
-            unchecked_redrives: Vec::new(),
-            group,
-            partition,
-            subscription,
-            sessions: sessions::Sessions::default(),
-            asked: BTreeSet::new(),
-            in_flight: BTreeMap::new(),
-            commands,
-            gauges,
-            waiters: BTreeMap::new(),
-            cancellers: BTreeMap::new(),
-            last_waiter: 0,
-            clock,
-            log_start,
-            higher_reads: 0,
-            deletions: 0,
-            is_stopped,
-            memory_retry_at: None,
-            lacks_memory: false,
-            progress,
-            leadership,
-            map,
-            metrics,
-            proposed: None,
-            ack_batching: AckBatching::new(info.ordered),
-            delays: Delays::default(),
-            cluster,
-            letter: None,
-            read_retry_at: None,
-            delivery_retry_at: None,
-            last_letter: None,
-            letters_at: Some(Instant::now()),
-            settle_all_at: None,
-        })
-    }
-
     async fn serve(&mut self) -> End {
         self.recheck_redriven();
         loop {
@@ -336,18 +228,32 @@ impl DispatchLoop {
         }
         self.stop_waiting();
         self.follow_seeks()?;
+
         let now_ms = self.clock.now_ms();
+        let has_more_work = self.do_pending_work(now_ms).await?;
+
+        let wake_at = self.next_timer(now_ms);
+        if !has_more_work && self.read_retry_at.is_none() {
+            self.wait_at_scanner();
+        }
+        self.handle_next_event(has_more_work, wake_at).await
+    }
+
+    /// Reads, delivers and settles as much as one iteration may. Returns whether more work may remain.
+    async fn do_pending_work(&mut self, now_ms: u64) -> Result<bool, End> {
         self.follow_state();
         self.apply_prefetch_progress();
         let expired = self.dispatcher.expire(now_ms, || fastrand::u64(..));
         self.metrics.leases_lost(self.filtering.subscription(), "expired", expired);
         self.follow_recalls(now_ms);
+
         self.follow_lanes().await?;
         let mut more = self.read_ahead().await?;
         // Read higher-priority lanes before delivering from a lower one, as several may have new messages at once.
         // Commands are handled between reads, because each read may be slow.
         let waits = more && self.dispatcher.wants_higher() && self.higher_reads < DISPATCH_READS_AT_ONCE;
         self.higher_reads = if waits { self.higher_reads + 1 } else { 0 };
+
         self.report_ended_leases();
         more |= self.dispatcher.expire_ready(now_ms, self.clock.time_of_day_ms(), |it| self.group.is_deleted(it)) > 0;
         if !waits && self.check_redriven().await? {
@@ -355,20 +261,28 @@ impl DispatchLoop {
             more |= self.deliver().await?;
         }
         self.report_ended_leases();
+
         self.answer();
         self.settle();
         if !more && self.proposed.is_none() {
             self.dispatcher.set_expiring(false);
         }
         self.publish_dead_letters().await?;
+
         self.report_gauges();
         self.report_consumers();
+        Ok(more)
+    }
+
+    /// The earliest time at which the actor has work even if no event arrives.
+    fn next_timer(&self, now_ms: u64) -> Option<Instant> {
         let due_at = self.dispatcher.next_due_ms(now_ms).map(|due_ms| self.clock.at(due_ms));
         // No timer while a dead letter is in flight: its result sets the next one.
         let letters_at = self.letters_at.filter(|_| self.letter.is_none());
         // No timer while a settlement is in flight either: its reply wakes the actor.
         let settle_at = self.ack_batching.until().or(self.settle_all_at).filter(|_| self.proposed.is_none());
-        let wake_at = due_at
+
+        due_at
             .into_iter()
             .chain(settle_at)
             .chain(letters_at)
@@ -377,10 +291,12 @@ impl DispatchLoop {
             .chain(self.read_retry_at)
             .chain(self.delivery_retry_at)
             .chain(self.figures_at)
-            .min();
-        if !more && self.read_retry_at.is_none() {
-            self.wait_at_scanner();
-        }
+            .min()
+    }
+
+    /// Waits for an event or for `wake_at`, and handles the event. With `has_more_work`, it doesn't wait, and only
+    /// handles an event that has already arrived.
+    async fn handle_next_event(&mut self, has_more_work: bool, wake_at: Option<Instant>) -> Result<(), End> {
         tokio::select! {
             biased;
             changed = self.leadership.changed() => {
@@ -411,11 +327,12 @@ impl DispatchLoop {
                 let commands = with_queued(command.ok_or(End::Unneeded)?, &mut self.commands);
                 commands.into_iter().for_each(|command| self.handle_command(command));
             }
-            () = std::future::ready(()), if more => {}
+            () = std::future::ready(()), if has_more_work => {}
             () = self.cluster.draining.cancelled() => {}
             changed = waiting::log_change(self.waiting.as_ref(), &mut self.progress) => changed?,
             () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
         }
+
         Ok(())
     }
 

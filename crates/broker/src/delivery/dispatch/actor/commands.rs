@@ -1,7 +1,11 @@
 //! Handles the commands that an actor receives: sessions that join or leave, and their acks, nacks and extensions.
 
 use quorate_model::AckId;
-use quorate_model::partition::subscription::deliver::{Answer, Dispatcher, LeaseId, Outcome, Return, WaiterId};
+use quorate_model::partition::subscription::deliver::{
+    Answer, CancelMode, Dispatcher, LeaseId, Outcome, Return, SessionId, WaiterId,
+};
+use quorate_model::partition::subscription::{KeyHash, Position};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::DispatchLoop;
@@ -25,71 +29,101 @@ impl DispatchLoop {
                 self.apply_prefetch_progress();
                 _ = answer.send(positions.into_iter().map(|position| self.dispatcher.inspect(position)).collect());
             }
-            DispatchCommand::Cancel { position, key, mode, answer } => {
-                self.apply_prefetch_progress();
-                self.last_waiter += 1;
-                let waiter = WaiterId(self.last_waiter);
-                if self.dispatcher.cancel_or_recall(position, key, mode, self.clock.now_ms(), waiter) {
-                    self.cancellers.insert(waiter, answer);
-                } else {
-                    _ = answer.send(false);
-                }
-            }
-            DispatchCommand::Leave { session, how } => {
-                self.apply_prefetch_progress();
-                if let Some(consumer) = self.consumer_stats.left(session) {
-                    self.dispatcher.forget_consumer(consumer);
-                }
-                self.sessions.remove(&session);
-                self.asked.remove(&session);
-                self.in_flight.remove(&session);
-                if how == LeaveMode::Keeps {
-                    self.dispatcher.detach(session);
-                } else {
-                    let attempts = self.dispatcher.leave(session, how == LeaveMode::CutOff, self.clock.now_ms());
-                    self.metrics.leases_lost(self.filtering.subscription(), "disconnected", attempts);
-                }
-            }
-            DispatchCommand::Settled(positions) => {
-                let now_ms = self.clock.now_ms();
-                let latencies = positions.iter().filter_map(|position| self.dispatcher.latency_at(*position, now_ms));
-                latencies.for_each(|latency| self.latencies.observe(latency));
-                self.latencies.flush();
-                self.dispatcher.settled_by_transaction(&positions);
-                // A route's transaction may have produced a dead letter.
-                self.letters_at.get_or_insert_with(Instant::now);
-            }
-            DispatchCommand::Settle { ack_action, pending_acks } => {
-                let now_ms = self.clock.now_ms();
-                if let AckAction::Nack(
-                    Return::Failed { error, .. } | Return::DeadLetter { error } | Return::Postponed { error, .. },
-                )
-                | AckAction::JudgeStep { error, .. } = &ack_action
-                {
-                    self.consumer_stats.failed(error);
-                }
-                pending_acks.into_iter().for_each(|pending| self.handle_ack(&ack_action, pending, now_ms));
-                self.latencies.flush();
-            }
+            DispatchCommand::Cancel { position, key, mode, answer } => self.handle_cancel(position, key, mode, answer),
+            DispatchCommand::Leave { session, how } => self.handle_leave(session, how),
+            DispatchCommand::Settled(positions) => self.handle_settled_by_transaction(&positions),
+            DispatchCommand::Settle { ack_action, pending_acks } => self.handle_acks(&ack_action, pending_acks),
+        }
+    }
+
+    fn handle_cancel(
+        &mut self,
+        position: Position,
+        key: Option<KeyHash>,
+        mode: CancelMode,
+        answer: oneshot::Sender<bool>,
+    ) {
+        self.apply_prefetch_progress();
+        let waiter = self.next_waiter();
+        if self.dispatcher.cancel_or_recall(position, key, mode, self.clock.now_ms(), waiter) {
+            self.cancellers.insert(waiter, answer);
+        } else {
+            _ = answer.send(false);
+        }
+    }
+
+    fn handle_leave(&mut self, session: SessionId, how: LeaveMode) {
+        self.apply_prefetch_progress();
+        if let Some(consumer) = self.consumer_stats.left(session) {
+            self.dispatcher.forget_consumer(consumer);
+        }
+        self.sessions.remove(&session);
+        self.asked.remove(&session);
+        self.in_flight.remove(&session);
+
+        if how == LeaveMode::Keeps {
+            self.dispatcher.detach(session);
+        } else {
+            let attempts = self.dispatcher.leave(session, how == LeaveMode::CutOff, self.clock.now_ms());
+            self.metrics.leases_lost(self.filtering.subscription(), "disconnected", attempts);
+        }
+    }
+
+    fn handle_settled_by_transaction(&mut self, positions: &[Position]) {
+        let now_ms = self.clock.now_ms();
+        let latencies = positions.iter().filter_map(|position| self.dispatcher.latency_at(*position, now_ms));
+        latencies.for_each(|latency| self.latencies.observe(latency));
+        self.latencies.flush();
+
+        self.dispatcher.settled_by_transaction(positions);
+        // A route's transaction may have produced a dead letter.
+        self.letters_at.get_or_insert_with(Instant::now);
+    }
+
+    /// Applies one ack, nack or extension to several deliveries.
+    fn handle_acks(&mut self, ack_action: &AckAction, pending_acks: Vec<PendingAck>) {
+        let now_ms = self.clock.now_ms();
+        if let AckAction::Nack(
+            Return::Failed { error, .. } | Return::DeadLetter { error } | Return::Postponed { error, .. },
+        )
+        | AckAction::JudgeStep { error, .. } = ack_action
+        {
+            self.consumer_stats.failed(error);
+        }
+
+        pending_acks.into_iter().for_each(|pending| self.handle_ack(ack_action, pending, now_ms));
+        self.latencies.flush();
+    }
+
+    /// A new id, under which the dispatcher reports the result of an ack or a cancel.
+    fn next_waiter(&mut self) -> WaiterId {
+        self.last_waiter += 1;
+        WaiterId(self.last_waiter)
+    }
+
+    /// The outcome for an ack id that the dispatcher can't act on; `None` if it can.
+    fn refusal_of(&self, delivery: AckId) -> Option<AckOutcome> {
+        if delivery.term > self.term || delivery.generation > self.generation {
+            // A newer leader made this delivery, and this node doesn't know of it yet.
+            Some(AckOutcome::Unknown)
+        } else if delivery.generation != self.generation {
+            Some(AckOutcome::Seeked)
+        } else if !delivery.position.is_possible(self.progress.borrow().end) {
+            // A position beyond the log was never delivered, so the ack id is forged.
+            Some(AckOutcome::Invalid)
+        } else {
+            None
         }
     }
 
     fn handle_ack(&mut self, ack_action: &AckAction, pending: PendingAck, now_ms: u64) {
         let delivery = pending.delivery;
-        let AckId { position, generation, term, .. } = delivery;
-        // A newer leader made this delivery, and this node doesn't know of it yet.
-        if term > self.term || generation > self.generation {
-            return pending.answer(AckOutcome::Unknown);
+        if let Some(outcome) = self.refusal_of(delivery) {
+            return pending.answer(outcome);
         }
-        if generation != self.generation {
-            return pending.answer(AckOutcome::Seeked);
-        }
-        // A position beyond the log was never delivered, so the ack id is forged.
-        if !position.is_possible(self.progress.borrow().end) {
-            return pending.answer(AckOutcome::Invalid);
-        }
-        self.last_waiter += 1;
-        let waiter = WaiterId(self.last_waiter);
+
+        let AckId { position, term, .. } = delivery;
+        let waiter = self.next_waiter();
         self.waiters.insert(waiter, pending);
         let lease: Option<LeaseId> =
             Some(delivery.lease).filter(|it| term == self.term || self.dispatcher.is_transferred(*it));
@@ -98,6 +132,7 @@ impl DispatchLoop {
         {
             self.latencies.observe(latency);
         }
+
         match ack_action {
             AckAction::Ack => self.dispatcher.acknowledge(lease, position, waiter),
             AckAction::AckInOrder => {

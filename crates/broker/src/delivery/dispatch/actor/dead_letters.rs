@@ -41,6 +41,7 @@ impl DispatchLoop {
             outbox.letters().next().map(|(number, letter)| (number, letter.clone()))
         });
         let Some((number, letter)) = first.flatten() else { return Ok(()) };
+
         let map = Arc::clone(&self.map.borrow());
         let info = map.subscription_by_id(subscription).ok_or(End::Deleted)?;
         let is_lost = letter.offset < self.progress.borrow().log_start;
@@ -61,8 +62,7 @@ impl DispatchLoop {
         if is_revoked(TopicUse::Read(info.topic)) || is_revoked(TopicUse::Publish(topic.id)) {
             return Ok(());
         }
-        let mut registers = false;
-        let mut probes = Vec::new();
+
         let append = if is_lost {
             let partition = self.partition.label();
             let offset = letter.offset;
@@ -78,27 +78,46 @@ impl DispatchLoop {
                 }
                 read => read.map_err(End::Read)?,
             };
-            let rules = TopicRules::of_topic(&self.cluster, topic, Origin::DeadLetter);
-            let record = rules.adapted(record);
-            registers = self.cluster.blobs.needs_registration(topic.id, &record);
-            let index = place(&map, topic, &self.partition, info, &record);
-            // An earlier attempt, perhaps of an earlier leader, may have stored the letter already. If the topic's
-            // settings have changed since, that attempt may have chosen another partition, so all others are asked
-            // first.
-            let may_be_repeated = self.last_letter.replace(number).is_none_or(|last| last == number);
-            if may_be_repeated && map.topic_updated_ms(topic) > letter.returned_ms.max(topic.created_ms) {
-                let producer = DeadLetterOutbox::producer(subscription, self.partition.id);
-                let others = (0..topic.partition_count()).filter(|other| *other != index);
-                probes = others.map(|other| probe(&rules, topic, other, producer, number)).collect::<Result<_, _>>()?;
-            }
-            let (to, batch) = letter_batch(&map, (topic, index), &self.partition, info, (number, &letter), record)?;
-            Some((to, append_of(&rules, batch, letter.returned_ms)?))
+            Some(self.letter_append(&map, info, topic, number, &letter, record)?)
         };
+
         let group = self.group.clone();
         let cluster = Arc::clone(&self.cluster);
         let done = self.dead_letter_command(number, is_lost);
-        self.letter = Some(beside(Letter { group, cluster, append, probes, registers, done }.send()).boxed());
+        self.letter = Some(beside(Letter { group, cluster, append, done }.send()).boxed());
         Ok(())
+    }
+
+    /// Builds the append of the dead letter `number` to `topic`. `record` is the letter's original message.
+    fn letter_append(
+        &mut self,
+        map: &ClusterMap,
+        info: &SubscriptionInfo,
+        topic: &TopicState,
+        number: u32,
+        letter: &DeadLetter,
+        record: Record,
+    ) -> Result<LetterAppend, End> {
+        let rules = TopicRules::of_topic(&self.cluster, topic, Origin::DeadLetter);
+        let record = rules.adapted(record);
+        let registers = self.cluster.blobs.needs_registration(topic.id, &record);
+        let index = place(map, topic, &self.partition, info, &record);
+
+        // An earlier attempt, perhaps of an earlier leader, may have stored the letter already. If the topic's
+        // settings have changed since, that attempt may have chosen another partition, so all others are asked
+        // first.
+        let may_be_repeated = self.last_letter.replace(number).is_none_or(|last| last == number);
+        let mut probes = Vec::new();
+        if may_be_repeated && map.topic_updated_ms(topic) > letter.returned_ms.max(topic.created_ms) {
+            let producer = DeadLetterOutbox::producer(self.subscription, self.partition.id);
+            let others = (0..topic.partition_count()).filter(|other| *other != index);
+            probes = others.map(|other| probe(&rules, topic, other, producer, number)).collect::<Result<_, _>>()?;
+        }
+
+        let partition = Partition::of(topic, index).map_err(|error| End::Letter(error.message().to_owned()))?;
+        let batch = letter_batch(map, partition.id, &self.partition, info, number, letter, record)?;
+        let append = append_of(&rules, batch, letter.returned_ms)?;
+        Ok(LetterAppend { partition, append, probes, registers })
     }
 
     /// Handles the result of publishing a dead letter. Returns when to check for the next one.
@@ -122,41 +141,58 @@ impl DispatchLoop {
 struct Letter {
     group: RaftGroup,
     cluster: Arc<Cluster>,
-    /// The destination and the batch; `None` if retention has removed the message, or a user has deleted it.
-    append: Option<(Partition, Append)>,
+    /// `None` if retention has removed the message, or a user has deleted it. The letter is then only dropped.
+    append: Option<LetterAppend>,
+    /// The command that drops the dead letter from the outbox.
+    done: PartitionCommand,
+}
+
+/// The append of a dead letter to its topic, and the steps that must precede it.
+struct LetterAppend {
+    partition: Partition,
+    append: Append,
     /// A [`probe`] for each other partition of the topic, if an earlier attempt may have stored the letter there.
     probes: Vec<(Partition, Append)>,
     /// Whether the message refers to a blob, so that the destination topic must first be registered as a user of blobs.
     registers: bool,
-    /// The command that drops the dead letter from the outbox.
-    done: PartitionCommand,
 }
 
 impl Letter {
     /// Publishes the dead letter and records that in the source partition. Both steps are idempotent, also across
     /// leaders.
     async fn send(self) -> Result<(), End> {
-        let mut is_stored = false;
-        for (partition, probe) in self.probes {
-            let answer = self.cluster.append_own(&partition, probe, SETTLEMENT_TIMEOUT).await;
-            is_stored |= has_letter(&answer.map_err(|error| End::Letter(error.message().to_owned()))?);
-        }
-        if let Some((partition, append)) = self.append.filter(|_| !is_stored) {
-            if self.registers {
-                let registered = self.cluster.blobs.register(self.cluster.map.current(), partition.id.topic).await;
-                registered.map_err(|error| End::Letter(error.message().to_owned()))?;
-            }
-            match self.cluster.append_own(&partition, append, SETTLEMENT_TIMEOUT).await {
-                // `Fenced` means that a later dead letter is in the topic. Letters are sent in order, so this one is
-                // there too.
-                Ok(Ok(_) | Err(AppendRejected::Fenced { .. })) => {}
-                // An earlier attempt has stored it, when the topic had other settings.
-                Ok(Err(AppendRejected::SequenceConflict { .. })) => {}
-                Ok(Err(rejected)) => return Err(End::Letter(format!("{}: {rejected}", partition.label()))),
-                Err(error) => return Err(End::Letter(error.message().to_owned())),
-            }
+        if let Some(append) = self.append {
+            append.send(&self.cluster).await?;
         }
         confirmed(propose(self.group, self.done).await?)
+    }
+}
+
+impl LetterAppend {
+    /// Appends the dead letter, unless another partition of its topic has it already.
+    async fn send(self, cluster: &Cluster) -> Result<(), End> {
+        let mut is_stored = false;
+        for (partition, probe) in self.probes {
+            let answer = cluster.append_own(&partition, probe, SETTLEMENT_TIMEOUT).await;
+            is_stored |= has_letter(&answer.map_err(|error| End::Letter(error.message().to_owned()))?);
+        }
+        if is_stored {
+            return Ok(());
+        }
+
+        if self.registers {
+            let registered = cluster.blobs.register(cluster.map.current(), self.partition.id.topic).await;
+            registered.map_err(|error| End::Letter(error.message().to_owned()))?;
+        }
+        match cluster.append_own(&self.partition, self.append, SETTLEMENT_TIMEOUT).await {
+            // `Fenced` means that a later dead letter is in the topic. Letters are sent in order, so this one is
+            // there too.
+            Ok(Ok(_) | Err(AppendRejected::Fenced { .. })) => Ok(()),
+            // An earlier attempt has stored it, when the topic had other settings.
+            Ok(Err(AppendRejected::SequenceConflict { .. })) => Ok(()),
+            Ok(Err(rejected)) => Err(End::Letter(format!("{}: {rejected}", self.partition.label()))),
+            Err(error) => Err(End::Letter(error.message().to_owned())),
+        }
     }
 }
 
@@ -210,26 +246,25 @@ fn has_letter(answer: &Result<Appended, AppendRejected>) -> bool {
 /// Builds the batch for a dead letter.
 fn letter_batch(
     map: &ClusterMap,
-    (topic, index): (&TopicState, u32),
+    to: PartitionId,
     source: &Partition,
     subscription: &SubscriptionInfo,
-    (number, letter): (u32, &DeadLetter),
+    number: u32,
+    letter: &DeadLetter,
     record: Record,
-) -> Result<(Partition, RecordBatch), End> {
+) -> Result<RecordBatch, End> {
     let broken = |error: &dyn std::fmt::Display| End::Letter(error.to_string());
     let producer = DeadLetterOutbox::producer(subscription.id, source.id);
-    let partition = Partition::of(topic, index).map_err(|error| End::Letter(error.message().to_owned()))?;
     let stamp = ProducerStamp { id: producer, epoch: number, base_sequence: 0 };
-    let id = PartitionId::new(topic.id, index);
     let stamp = Some(stamp).filter(|_| !is_planted(Bug::DeadLetterTwice));
-    let mut batch = RecordBatchBuilder::new(id, Codec::None, stamp);
+    let mut batch = RecordBatchBuilder::new(to, Codec::None, stamp);
+
     let mut record = with_provenance(record, source, subscription, letter);
     if let Some(group) = map.share_group_of(subscription) {
         add_share_group_headers(&mut record, source, group, letter);
     }
     batch.push(record).map_err(|error| broken(&error))?;
-    let batch = batch.build().map_err(|error| broken(&error))?;
-    Ok((partition, batch))
+    batch.build().map_err(|error| broken(&error))
 }
 
 /// Adds the dead letter's origin and history as `quorate.*` attributes. Those beyond the attribute limit are omitted,

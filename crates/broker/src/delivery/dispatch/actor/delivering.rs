@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_model::partition::subscription::Position;
-use quorate_model::partition::subscription::deliver::{Credits, Delivery, SessionId};
+use quorate_model::partition::subscription::deliver::{Credits, Delivery, LeaseId, SessionId};
 use quorate_model::{AckId, Offset, Record};
 use tokio::time::Instant;
 
@@ -15,6 +15,15 @@ use crate::delivery::dispatch::{self, Credit, Event};
 use crate::platform::error::ApiError;
 use crate::platform::limits::{DELIVERY_MEMORY_PAUSE, DISPATCH_QUORUM_AGE_MAX};
 use crate::platform::metrics::spans;
+
+/// The deliveries of one step, before their messages are read.
+struct Selection {
+    deliveries: Vec<Delivery>,
+    /// The credit that was spent on each of the deliveries, in their order.
+    spent: Vec<Credit>,
+    /// The memory that is reserved for each session's deliveries.
+    reserved: BTreeMap<SessionId, Reserved>,
+}
 
 impl DispatchLoop {
     /// Reports to the dispatcher which prefetched messages the applications have taken.
@@ -51,51 +60,29 @@ impl DispatchLoop {
         if permits == 0 || !self.sessions.values().any(|session| session.window.has_credit()) {
             return Ok(false);
         }
+
         if self.group.quorum_age().is_none_or(|age| age > DISPATCH_QUORUM_AGE_MAX) {
             confirm(&self.group).await?;
             self.still_leading()?;
         }
-        let group = self.group.clone();
-        let before = self.dispatcher.gauges().ready;
-        self.dispatcher.set_time_of_day(self.clock.time_of_day_ms());
-        let mut windows = CreditWindows {
-            sessions: &self.sessions,
-            permits,
-            spent: Vec::new(),
-            budgets: BTreeMap::new(),
-            overhead: self.records.overhead_estimate(),
-        };
-        let deliveries = self.dispatcher.take(now_ms, &mut windows, |offset| group.is_deleted(offset));
-        let CreditWindows { spent, budgets, .. } = windows;
-        self.permits.spend(spent.len());
-        self.lacks_memory = spent.is_empty() && budgets.values().any(|budget| budget.is_exhausted);
-        let mut reserved = self.reserve_memory(budgets);
-        let mut by_session: BTreeMap<SessionId, Vec<dispatch::Delivery>> = BTreeMap::new();
+
+        let ready_before = self.dispatcher.gauges().ready;
+        let Selection { deliveries, spent, mut reserved } = self.select_deliveries(permits, now_ms);
         let records = match self.records_of(&deliveries).await {
             Ok(records) => records,
             Err(error) => {
-                // Other partitions deliver to the same sessions, and need their credit.
-                deliveries
-                    .iter()
-                    .zip(spent)
-                    .for_each(|(delivery, credit)| self.return_credit(delivery.session, credit));
-                if error.reason() == quorate_model::Reason::TierUnavailable {
-                    self.dispatcher.recall(&deliveries, now_ms);
-                    // Hold back only the messages that are in the tier. Those on the local disk can still be delivered.
-                    let local_start = self.group.records().local_start();
-                    let has_moved = deliveries.iter().any(|delivery| delivery.position.offset() < local_start);
-                    self.dispatcher.set_unreadable_before(if has_moved { local_start } else { Offset::new(u64::MAX) });
-                    self.delivery_retry_at = Some(Instant::now() + super::reading::TIER_RETRY_PAUSE);
-                    // Reporting progress starts another iteration, which tells remote sessions of their unused credit.
-                    return Ok(true);
-                }
-                return Err(End::Read(error));
+                self.undo_deliveries(&deliveries, spent, error, now_ms)?;
+                // Reporting progress starts another iteration, which tells remote sessions of their unused credit.
+                return Ok(true);
             }
         };
+
         // The read may have waited for a stalled disk, so some of the messages may have expired meanwhile.
         let time_of_day_ms = self.clock.time_of_day_ms();
         self.dispatcher.set_time_of_day(time_of_day_ms);
         let any_recalled = self.dispatcher.recall_expired(&deliveries, now_ms);
+
+        let mut by_session: BTreeMap<SessionId, Vec<dispatch::Delivery>> = BTreeMap::new();
         for ((delivery, credit), record) in deliveries.into_iter().zip(spent).zip(records) {
             let session = delivery.session;
             // The requested credit has arrived and may be spent already, so allow another request.
@@ -108,6 +95,62 @@ impl DispatchLoop {
                 None => self.return_credit(session, credit),
             }
         }
+        self.send_deliveries(by_session, &mut reserved);
+
+        let permits = self.deliverable(now_ms);
+        self.report_credit_demand(permits > 0, now_ms);
+        Ok(any_recalled || self.dispatcher.gauges().ready < ready_before)
+    }
+
+    /// Lets the dispatcher lease up to `permits` ready messages to sessions, and spends their credit and memory.
+    fn select_deliveries(&mut self, permits: usize, now_ms: u64) -> Selection {
+        let group = self.group.clone();
+        self.dispatcher.set_time_of_day(self.clock.time_of_day_ms());
+        let mut windows = CreditWindows {
+            sessions: &self.sessions,
+            permits,
+            spent: Vec::new(),
+            budgets: BTreeMap::new(),
+            overhead: self.records.overhead_estimate(),
+        };
+        let deliveries = self.dispatcher.take(now_ms, &mut windows, |offset| group.is_deleted(offset));
+
+        let CreditWindows { spent, budgets, .. } = windows;
+        self.permits.spend(spent.len());
+        self.lacks_memory = spent.is_empty() && budgets.values().any(|budget| budget.is_exhausted);
+        Selection { deliveries, spent, reserved: self.reserve_memory(budgets) }
+    }
+
+    /// Undoes deliveries whose messages couldn't be read. After a failure of the tier they are tried again later.
+    /// Any other `error` ends the actor.
+    fn undo_deliveries(
+        &mut self,
+        deliveries: &[Delivery],
+        spent: Vec<Credit>,
+        error: ApiError,
+        now_ms: u64,
+    ) -> Result<(), End> {
+        // Other partitions deliver to the same sessions, and need their credit.
+        deliveries.iter().zip(spent).for_each(|(delivery, credit)| self.return_credit(delivery.session, credit));
+        if error.reason() != quorate_model::Reason::TierUnavailable {
+            return Err(End::Read(error));
+        }
+
+        self.dispatcher.recall(deliveries, now_ms);
+        // Hold back only the messages that are in the tier. Those on the local disk can still be delivered.
+        let local_start = self.group.records().local_start();
+        let has_moved = deliveries.iter().any(|delivery| delivery.position.offset() < local_start);
+        self.dispatcher.set_unreadable_before(if has_moved { local_start } else { Offset::new(u64::MAX) });
+        self.delivery_retry_at = Some(Instant::now() + super::reading::TIER_RETRY_PAUSE);
+        Ok(())
+    }
+
+    /// Sends each session its deliveries, together with the memory that is `reserved` for them.
+    fn send_deliveries(
+        &mut self,
+        by_session: BTreeMap<SessionId, Vec<dispatch::Delivery>>,
+        reserved: &mut BTreeMap<SessionId, Reserved>,
+    ) {
         for (session, mut deliveries) in by_session {
             if let Some(reserved) = reserved.remove(&session) {
                 reserved.attach(&mut deliveries);
@@ -119,9 +162,6 @@ impl DispatchLoop {
                 session.send(Event::Delivered(deliveries));
             }
         }
-        let permits = self.deliverable(now_ms);
-        self.report_credit_demand(permits > 0, now_ms);
-        Ok(any_recalled || self.dispatcher.gauges().ready < before)
     }
 
     /// How many deliveries the rate limit allows now; 0 if no message is ready.
@@ -188,18 +228,22 @@ impl DispatchLoop {
         }
     }
 
-    /// Completes a delivery with its ack id and its message.
-    fn with_record(&self, delivery: Delivery, record: Record) -> dispatch::Delivery {
-        let Delivery { lease, position, attempt, error, key_order, .. } = delivery;
-        let ack_id = AckId {
+    /// The id by which a consumer refers to this actor's delivery of the message at `position`.
+    pub(super) fn ack_id(&self, lease: LeaseId, position: Position) -> AckId {
+        AckId {
             partition: self.partition.id,
             subscription: self.subscription,
             generation: self.generation,
             term: self.term,
             lease,
             position,
-        };
+        }
+    }
 
+    /// Completes a delivery with its ack id and its message.
+    fn with_record(&self, delivery: Delivery, record: Record) -> dispatch::Delivery {
+        let Delivery { lease, position, attempt, error, key_order, .. } = delivery;
+        let ack_id = self.ack_id(lease, position);
         spans::deliver(&self.partition.topic, self.filtering.subscription(), &ack_id, attempt, &record);
         dispatch::Delivery { ack_id, attempt, last_error: error, key_order, record, memory: Default::default() }
     }

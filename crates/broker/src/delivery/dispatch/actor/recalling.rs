@@ -17,14 +17,7 @@ impl DispatchLoop {
 
         let mut recalled: BTreeMap<SessionId, Vec<AckId>> = BTreeMap::new();
         for Notice { session, lease, position, kind } in self.dispatcher.notices() {
-            let delivery = AckId {
-                partition: self.partition.id,
-                subscription: self.subscription,
-                generation: self.generation,
-                term: self.term,
-                lease,
-                position,
-            };
+            let delivery = self.ack_id(lease, position);
             match kind {
                 NoticeKind::Recall => recalled.entry(session).or_default().push(delivery),
                 NoticeKind::LeaseLost => {
