@@ -8,7 +8,7 @@ use quorate_model::partition::subscription::deliver::{BreakerState, ConsumerStat
 use quorate_model::{AckId, Reason};
 use quorate_proto::v1;
 
-use super::dispatch::{AckAction, AckKind, AckOutcome, AckResult, Delivery, PartitionStatus, PriorityDepth};
+use super::dispatch::{AckAction, AckKind, AckOutcome, AckResult, Connected, Delivery, PartitionStatus, PriorityDepth};
 use crate::log::convert;
 use crate::platform::error::ApiError;
 use crate::platform::forecasts;
@@ -106,19 +106,8 @@ pub(crate) fn status(status: PartitionStatus) -> v1::SubscriptionPartitionStatus
         BreakerState::Open { since_ms, is_probing: false } => (v1::BreakerState::Open, Some(since_ms)),
         BreakerState::Open { since_ms, is_probing: true } => (v1::BreakerState::Probing, Some(since_ms)),
     };
-    let consumers = status.consumers.iter().take(CONSUMERS_LISTED_MAX).map(|it| v1::Consumer {
-        connect_time: Some(convert::timestamp(it.since_ms)),
-        acknowledged_total: it.figures.acknowledged,
-        failed_total: it.figures.failed,
-        acknowledged_per_second: it.figures.per_second,
-        in_flight_messages: it.figures.in_flight,
-        state: match it.figures.state {
-            ConsumerState::Healthy => v1::ConsumerState::Healthy.into(),
-            ConsumerState::Slow => v1::ConsumerState::Slow.into(),
-            ConsumerState::Failing => v1::ConsumerState::Failing.into(),
-        },
-        ..controls::wire_consumer(&it.identity)
-    });
+    let consumers = status.consumers.iter().take(CONSUMERS_LISTED_MAX).map(consumer_status);
+
     v1::SubscriptionPartitionStatus {
         position_offset: Some(status.position_offset),
         lowest_owed_offset: Some(status.lowest_owed_offset),
@@ -153,6 +142,22 @@ pub(crate) fn status(status: PartitionStatus) -> v1::SubscriptionPartitionStatus
         recently_lost_messages: status.recently_lost,
         caught_up_in: status.forecast.caught_up_in.map(forecasts::wire::encode),
         loses_messages_in: status.forecast.loses_messages_in.map(forecasts::wire::encode),
+    }
+}
+
+fn consumer_status(consumer: &Connected) -> v1::Consumer {
+    v1::Consumer {
+        connect_time: Some(convert::timestamp(consumer.since_ms)),
+        acknowledged_total: consumer.figures.acknowledged,
+        failed_total: consumer.figures.failed,
+        acknowledged_per_second: consumer.figures.per_second,
+        in_flight_messages: consumer.figures.in_flight,
+        state: match consumer.figures.state {
+            ConsumerState::Healthy => v1::ConsumerState::Healthy.into(),
+            ConsumerState::Slow => v1::ConsumerState::Slow.into(),
+            ConsumerState::Failing => v1::ConsumerState::Failing.into(),
+        },
+        ..controls::wire_consumer(&consumer.identity)
     }
 }
 

@@ -211,15 +211,14 @@ impl DispatchCommand {
 
 impl Dispatch {
     pub(crate) fn new(cluster: Arc<Cluster>, runtime: tokio::runtime::Handle) -> Self {
-        let (actors, sessions, used, searched, lane_blocks) = Default::default();
         let evaluations = Evaluations::new(cluster.draining.clone(), runtime.clone());
         let memory = MemoryPool::new(cluster.reads.bytes_limit);
         Self {
-            actors,
-            sessions,
-            used,
-            searched,
-            lane_blocks,
+            actors: Mutex::default(),
+            sessions: Mutex::default(),
+            used: Mutex::default(),
+            searched: Mutex::default(),
+            lane_blocks: lane_blocks::LaneBlocks::default(),
             evaluations,
             decoded: decoded::DecodedBatches::new(cluster.reads.bytes_limit),
             siblings: Mutex::default(),
@@ -300,9 +299,13 @@ impl Dispatch {
 
         let (commands, receiver) = mpsc::channel(DISPATCH_COMMANDS);
         let (gauges, watched) = watch::channel(Gauges::default());
-        let (consumer_stats, has_kept_leases) = Default::default();
-        let handle =
-            Handle { commands, gauges: watched, actor_lock: actor_lock.clone(), consumer_stats, has_kept_leases };
+        let handle = Handle {
+            commands,
+            gauges: watched,
+            actor_lock: actor_lock.clone(),
+            consumer_stats: ConsumerStats::default(),
+            has_kept_leases: Arc::default(),
+        };
         actors.insert(key, handle.clone());
 
         // No actor starts during a transfer of leadership. Its commands wait for the new leader instead.
@@ -340,7 +343,7 @@ impl Dispatch {
             if all.len().is_power_of_two() {
                 all.retain(|_, siblings| siblings.strong_count() > 0);
             }
-            let siblings = Siblings::new(&self.cluster, (group, term), partition, &self.decoded);
+            let siblings = Siblings::new(&self.cluster, group, term, partition, &self.decoded);
             all.insert((group.id(), term), Arc::downgrade(&siblings));
             siblings
         })

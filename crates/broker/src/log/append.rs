@@ -137,7 +137,7 @@ impl Cluster {
                 Box::pin(deadline.limit(committed)).await.map_err(|_| commit_unknown(partition))?
             }
         };
-        self.finish_append(partition, reply, (header, client), routing)
+        self.finish_append(partition, reply, header, client, routing)
     }
 
     /// Converts the partition's reply to an append into its result, and counts a stored batch in the metrics.
@@ -145,7 +145,8 @@ impl Cluster {
         &self,
         partition: &Partition,
         reply: Result<Reply, RouteError>,
-        (header, client): (BatchHeader, Option<ClientAppend>),
+        header: BatchHeader,
+        client: Option<ClientAppend>,
         routing: Routing,
     ) -> Result<Result<Appended, AppendRejected>, ApiError> {
         let answer = append_reply(reply.map_err(|error| self.route_error(error, partition, routing))?)?;

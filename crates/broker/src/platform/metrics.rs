@@ -126,6 +126,7 @@ impl Metrics {
     ///
     /// # Errors
     /// If two metrics have the same name.
+    #[expect(clippy::too_many_lines, reason = "a flat table of metrics and their help texts")]
     pub fn new() -> Result<Self, prometheus::Error> {
         let registry = Registry::new();
         let make = MetricFactory { registry: &registry };
@@ -138,6 +139,7 @@ impl Metrics {
         let help = "Requests without permission: refused by a closed cluster, or let through by an observed one.";
         let access_refused = make.counters("access_refusals_total", help, &["outcome"])?;
         ["refused", "observed"].iter().for_each(|outcome| drop(access_refused.with_label_values(&[outcome])));
+
         Ok(Self {
             calls: Calls::new(&make)?,
             kafka: kafka::KafkaMetrics::new(&make)?,

@@ -227,7 +227,8 @@ where
                 self.bounds.metrics.call_refused(request.uri().path(), Code::ResourceExhausted);
                 let ip = request.extensions().get::<Connection>().and_then(Connection::from);
                 log_access(
-                    (request.method().as_str(), request.uri().path()),
+                    request.method().as_str(),
+                    request.uri().path(),
                     Code::ResourceExhausted,
                     Duration::ZERO,
                     ip,

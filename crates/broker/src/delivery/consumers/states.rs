@@ -62,7 +62,8 @@ impl Dispatch {
     /// or its end is awaited. Repeating the call is safe.
     pub(crate) async fn statuses(
         &self,
-        (group, partition): (&RaftGroup, &Partition),
+        group: &RaftGroup,
+        partition: &Partition,
         subscription: &SubscriptionInfo,
         request: FetchStatusesRequest,
     ) -> Result<FetchStatusesResponse, ApiError> {
@@ -87,7 +88,8 @@ impl Dispatch {
             inspections.iter_mut().for_each(|inspection| inspection.is_prefetched = false);
         }
 
-        let statuses = lookup.messages.iter().zip(inspections).map(|(message, it)| lookup.status(message, it));
+        let statuses =
+            lookup.messages.iter().zip(inspections).map(|((message, at), it)| lookup.status(message, *at, it));
         let places_due_ms = lookup.messages.iter().map(|(_, position)| position.map_or(0, |it| it.place.due_ms));
         Ok(FetchStatusesResponse { statuses: statuses.collect(), places_due_ms: places_due_ms.collect() })
     }
@@ -116,7 +118,7 @@ impl Lookup<'_> {
         // The caller may know the message's place in its lane from an earlier answer. That place doesn't show whether
         // the message has been removed since, so the lane is read whenever the message seems to have ended.
         let known = message.place_due_ms.map(|due_ms| Position { lane, place: LanePosition { due_ms, ..place } });
-        if known.is_some() && !has_ended(&self.status(&(*message, known), Inspection::default())) {
+        if known.is_some() && !has_ended(&self.status(message, known, Inspection::default())) {
             return Ok(known);
         }
 
@@ -135,11 +137,11 @@ impl Lookup<'_> {
 
     /// Computes a message's status from the replicated state and from `inspection`, which the caller has got from the
     /// dispatcher beforehand. A message whose end isn't committed yet counts as running.
-    fn status(&self, (message, position): &(Message, Option<Position>), inspection: Inspection) -> v1::MessageStatus {
+    fn status(&self, message: &Message, position: Option<Position>, inspection: Inspection) -> v1::MessageStatus {
         let id = self.subscription.id;
         let start = self.subscription.start_of(self.partition.id.index);
         let fate = match position {
-            Some(position) => self.group.look(|machine| machine.fate(id, start, *position, message.matches)),
+            Some(position) => self.group.look(|machine| machine.fate(id, start, position, message.matches)),
             None => Some(Fate::Ended(End::Skipped(SkipReason::Removed))),
         };
         let retry = match fate.unwrap_or(Fate::Unknown) {
@@ -217,13 +219,14 @@ impl Lookup<'_> {
     }
 
     async fn first_has_ended(&self) -> Result<bool, ApiError> {
-        let Some(first) = self.messages.first() else { return Ok(true) };
-        let status = self.status(first, Inspection::default());
+        let Some((message, position)) = self.messages.first() else { return Ok(true) };
+        let status = self.status(message, *position, Inspection::default());
         // A message that expires in flight can still be acknowledged.
         if status.state() != State::Expired {
             return Ok(has_ended(&status));
         }
-        Ok(has_ended(&self.status(first, self.inspect().await?.first().copied().unwrap_or_default())))
+        let inspection = self.inspect().await?.first().copied().unwrap_or_default();
+        Ok(has_ended(&self.status(message, *position, inspection)))
     }
 
     async fn cancel_first(&self, mode: CancelMode) -> Result<(), ApiError> {

@@ -36,6 +36,15 @@ pub(super) struct Evaluations {
     runtime: Handle,
 }
 
+/// A subscription with a filter, in a partition that this node leads.
+pub(super) struct FilteredSubscription<'a> {
+    pub(super) group: &'a RaftGroup,
+    pub(super) partition: Partition,
+    pub(super) subscription: SubscriptionId,
+    /// The filter's source text.
+    pub(super) filter: &'a str,
+}
+
 /// One filter, evaluated for the messages of a partition that a subscription hasn't settled.
 struct Evaluation {
     /// The filter's source text, by which a change of the filter is noticed.
@@ -68,22 +77,23 @@ impl Evaluations {
     /// `is_needed` says which of the other cached evaluations are worth keeping.
     pub(super) async fn apply(
         &self,
-        (group, partition): (&RaftGroup, Partition),
-        (subscription, filter): (SubscriptionId, &str),
+        filtered: FilteredSubscription<'_>,
         backlog: &mut Backlog,
         in_lanes: &[Range<Offset>],
         until: Instant,
         is_needed: impl Fn(GroupId, SubscriptionId) -> bool,
     ) -> bool {
+        let FilteredSubscription { group, partition, subscription, filter } = filtered;
         let ranges = merged([&backlog.ranges, in_lanes].concat());
         let Some(all) = ranges.first().zip(ranges.last()).map(|(first, last)| first.start..last.end) else {
             return true;
         };
         let Some((evaluation, most)) =
-            self.of((group.id(), subscription), (filter, backlog.generation), all.start, is_needed)
+            self.of((group.id(), subscription), filter, backlog.generation, all.start, is_needed)
         else {
             return false;
         };
+
         if evaluation.found().through.end < all.end {
             let work = EvaluationTask {
                 evaluation: Arc::downgrade(&evaluation),
@@ -102,6 +112,7 @@ impl Evaluations {
             // On timeout, the task continues in the background.
             let _ = timeout_at(until, working).await;
         }
+
         let through = evaluation.found().through.clone();
         backlog.evaluation = Some(evaluation);
         (through.start <= all.start || backlog.tried.contains(&all.start)) && through.end >= all.end
@@ -112,7 +123,8 @@ impl Evaluations {
     fn of(
         &self,
         key: (GroupId, SubscriptionId),
-        (text, generation): (&str, (u32, u64)),
+        text: &str,
+        generation: (u32, u64),
         first: Offset,
         is_needed: impl Fn(GroupId, SubscriptionId) -> bool,
     ) -> Option<(Arc<Evaluation>, u64)> {

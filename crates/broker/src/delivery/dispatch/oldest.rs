@@ -33,7 +33,8 @@ impl Dispatch {
     pub(super) async fn first_in_log_lane(
         &self,
         group: &RaftGroup,
-        (partition, subscription): (PartitionId, SubscriptionId),
+        partition: PartitionId,
+        subscription: SubscriptionId,
         backlog: &Backlog,
     ) -> Result<Option<Offset>, ()> {
         let key = (group.id(), subscription);

@@ -59,7 +59,8 @@ impl Records {
         group: RaftGroup,
         partition: PartitionId,
         what: String,
-        (batches, uses_append_time): (&DecodedBatches, bool),
+        batches: &DecodedBatches,
+        uses_append_time: bool,
     ) -> Self {
         let cache = batches.of(group.id(), uses_append_time);
         Self { group, partition, what, cache, piece_end: Offset::ZERO, overhead: OVERHEAD_MIN }

@@ -68,7 +68,7 @@ impl Dispatch {
         });
         let (kept, skipped, subscriptions) = state.ok_or_else(|| ApiError::no_leader(&label))?;
 
-        let mut records = Records::new(group.clone(), partition.id, label.clone(), (&self.decoded, false));
+        let mut records = Records::new(group.clone(), partition.id, label.clone(), &self.decoded, false);
         let mut outcome = Redriven::default();
         let mut messages = Vec::new();
         // A route makes a dead letter if its condition fails for a message. If the condition still fails, a redrive is

@@ -129,11 +129,14 @@ impl Drop for WaitRegistration {
 
 impl Scanner {
     pub(super) fn new(cluster: &Arc<Cluster>, group: &RaftGroup, partition: &Partition) -> Self {
-        let (entries, is_behind, has_skipped) = Default::default();
-        let cluster = Arc::clone(cluster);
-        let group = group.clone();
-        let partition = partition.clone();
-        Self { cluster, group, partition, entries, is_behind, has_skipped }
+        Self {
+            cluster: Arc::clone(cluster),
+            group: group.clone(),
+            partition: partition.clone(),
+            entries: Mutex::default(),
+            is_behind: Notify::new(),
+            has_skipped: Notify::new(),
+        }
     }
 
     pub(super) fn wait(self: &Arc<Self>, waiter: Waiter) -> WaitRegistration {
@@ -178,7 +181,8 @@ impl Scanner {
         loop {
             let present = self.present();
             if last.as_ref() != Some(&present) {
-                self.scan(&mut records, &present).await;
+                let (seen, stable) = &present;
+                self.scan(&mut records, seen, *stable).await;
                 last = Some(present);
             }
             tokio::select! {
@@ -189,7 +193,8 @@ impl Scanner {
         }
     }
 
-    async fn scan(&self, records: &mut Records, (seen, stable): &(WakeState, Offset)) {
+    /// Evaluates the waiting actors' filters up to `stable`, and wakes each actor that has work.
+    async fn scan(&self, records: &mut Records, seen: &WakeState, stable: Offset) {
         let mut entries = self.entries();
         entries.retain(|entry| {
             let Some(unread) = entry.next().map(|next| stable.checked_since(next).unwrap_or(0)) else { return false };
@@ -206,11 +211,12 @@ impl Scanner {
             }
             is_scanned
         });
-        while let Some(from) = entries.iter().filter_map(|entry| entry.next()).min().filter(|from| from < stable) {
+
+        while let Some(from) = entries.iter().filter_map(|entry| entry.next()).min().filter(|from| *from < stable) {
             let mut end = from;
-            for read in records.read(from..*stable).await.unwrap_or_default() {
+            for read in records.read(from..stable).await.unwrap_or_default() {
                 let Ok(batch) = records.decoded(read) else { break };
-                if batch.base >= *stable {
+                if batch.base >= stable {
                     break;
                 }
                 self.scan_batch(&batch, &entries).await;

@@ -46,7 +46,8 @@ pub(super) struct Loan {
 impl Siblings {
     pub(super) fn new(
         cluster: &Arc<Cluster>,
-        (group, term): (&RaftGroup, u64),
+        group: &RaftGroup,
+        term: u64,
         partition: &Partition,
         decoded: &DecodedBatches,
     ) -> Arc<Self> {
@@ -70,7 +71,7 @@ impl Siblings {
 
     /// A reader of the partition; see [`Records::new`].
     pub(super) fn records(&self, uses_append_time: bool) -> Records {
-        Records::new(self.group.clone(), self.partition.id, self.partition.label(), (&self.decoded, uses_append_time))
+        Records::new(self.group.clone(), self.partition.id, self.partition.label(), &self.decoded, uses_append_time)
     }
 
     pub(super) fn scanner(&self) -> &Arc<Scanner> {
@@ -80,7 +81,7 @@ impl Siblings {
             let context = (Arc::clone(&scanner), self.group.clone(), self.partition.clone(), self.decoded.clone());
             let tasks = self.cluster.background.until(stopping.clone());
             tasks.spawn("filter_scan", context, |(scanner, group, partition, decoded)| {
-                scanner.run(Records::new(group, partition.id, partition.label(), (&decoded, false)))
+                scanner.run(Records::new(group, partition.id, partition.label(), &decoded, false))
             });
             (scanner, stopping.drop_guard())
         };

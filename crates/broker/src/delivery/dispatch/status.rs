@@ -7,11 +7,11 @@ use std::time::Duration;
 use quorate_consensus::RaftGroup;
 use quorate_model::forecast::{Accuracy, BacklogForecast, BacklogSample};
 use quorate_model::partition::subscription::deliver::{BreakerState, DeliveryLimit, Gauges};
-use quorate_model::partition::subscription::{Lane, Snapshot, SubscriptionState};
+use quorate_model::partition::subscription::{BacklogStats, ExclusionCounters, Lane, Snapshot, SubscriptionState};
 use quorate_model::{GroupId, Offset, PartitionId, PartitionMachine, SubscriptionId};
 use tokio::time::Instant;
 
-use super::backlog::Backlog;
+use super::backlog::{Backlog, FilteredSubscription};
 use super::beginning::begin_with_unhandled;
 use super::depth::{Depth, DepthCounter};
 use super::{Connected, Dispatch};
@@ -74,6 +74,26 @@ pub(crate) struct PriorityDepth {
     pub(crate) waiting: u64,
 }
 
+/// The part of a subscription's status that is copied from the replica's applied state, at one moment.
+#[derive(Default)]
+struct AppliedStatus {
+    standing: BacklogStats,
+    excluded: ExclusionCounters,
+    cancelled_total: u64,
+    /// The partition's stable offset.
+    end: Offset,
+    /// `None` only if the Raft group isn't that of a partition.
+    unsettled: Option<UncountedBacklog>,
+}
+
+/// The replicated state from which a backlog is counted. The count itself may have to read the log.
+struct UncountedBacklog {
+    backlog: Backlog,
+    counter: DepthCounter,
+    /// The partition's stable offset.
+    end: Offset,
+}
+
 /// The count of a backlog over all lanes.
 #[derive(Default)]
 struct BacklogCount {
@@ -109,41 +129,27 @@ impl Dispatch {
         until: Instant,
     ) -> PartitionStatus {
         let now_ms = self.cluster.env.wall_clock_ms();
-        let looked = look(group, subscription, start, |machine, state| {
-            let backlog = Backlog::of(group, machine, state);
-            let end = machine.stable_offset();
-            let counter = DepthCounter::of(machine, state, backlog.first_from(Offset::ZERO), now_ms);
-            let standing = state.standing(machine.log_start()..end, machine.deleted(), now_ms);
-            let excluded = (machine.subscriptions().excluded(subscription), state.cancelled_total());
-            (standing, excluded, end, Some((backlog, counter)))
-        });
-        let (standing, (excluded, cancelled_total), end, unsettled) = looked.unwrap_or_default();
+        let AppliedStatus { standing, excluded, cancelled_total, end, unsettled } =
+            AppliedStatus::read(group, subscription, start, now_ms);
         let (gauges, (consumers, last_error)) = self.observed(group.id(), subscription, now_ms).unwrap_or_default();
+        let in_flight = gauges.in_flight as u64;
         let BacklogCount { depth, accuracy, position, lowest_owed, sample } = match unsettled {
-            Some(it) => {
-                Box::pin(self.count(group, (partition, subscription), it, end, gauges.in_flight as u64, until)).await
-            }
+            Some(unsettled) => Box::pin(self.count(group, partition, subscription, unsettled, in_flight, until)).await,
             None => BacklogCount::default(),
         };
-        let of = |counted: &BTreeMap<u8, u64>, priority| counted.get(&priority).copied().unwrap_or(0);
-        let priorities: BTreeSet<u8> = depth.ready.keys().chain(depth.waiting.keys()).copied().collect();
-        let depths = priorities.into_iter().rev().map(|priority| PriorityDepth {
-            priority,
-            ready: of(&depth.ready, priority),
-            waiting: of(&depth.waiting, priority),
-        });
+
         let map = self.cluster.map.current();
         let forecasts = &self.cluster.forecasts;
         let pair = (group.id(), subscription);
         let controls = map.controls(subscription);
-        let attempts = standing.attempts.into_iter();
         let has_kept_leases =
             gauges.kept_leases > 0 || self.leases.has(group.id(), group.leadership().term, subscription);
+
         PartitionStatus {
             partition: partition.index,
             backlog_messages: depth.ready.values().chain(depth.waiting.values()).sum(),
             oldest_unacknowledged_age: sample.and_then(|it| it.age),
-            in_flight_messages: gauges.in_flight as u64,
+            in_flight_messages: in_flight,
             delayed_messages: standing.delayed,
             acknowledged_total: standing.tally.acknowledged,
             redelivered_total: standing.tally.returned,
@@ -161,14 +167,10 @@ impl Dispatch {
             has_native_consumers: has_kept_leases || consumers.iter().any(|it| !it.identity.is_share_member),
             consumers,
             is_paused: controls.paused,
-            breaker: match gauges.breaker {
-                // No actor runs before the first consumer.
-                BreakerState::None if controls.breaker.is_some() => BreakerState::Closed,
-                state => state,
-            },
+            breaker: shown_breaker(gauges.breaker, controls.breaker.is_some()),
             last_error,
-            attempts: attempts.collect(),
-            depths: depths.collect(),
+            attempts: standing.attempts.into_iter().collect(),
+            depths: priority_depths(&depth),
             depths_partial: !depth.accuracy.is_exact(),
             accuracy,
             reached_limit: gauges.reached_limit,
@@ -178,22 +180,24 @@ impl Dispatch {
         }
     }
 
+    /// Counts a backlog over all lanes, after applying the subscription's filter, and samples its oldest messages.
     async fn count(
         &self,
         group: &RaftGroup,
-        ids: (PartitionId, SubscriptionId),
-        (mut backlog, counter): (Backlog, DepthCounter),
-        end: Offset,
+        partition: PartitionId,
+        subscription: SubscriptionId,
+        unsettled: UncountedBacklog,
         in_flight: u64,
         until: Instant,
     ) -> BacklogCount {
+        let UncountedBacklog { mut backlog, counter, end } = unsettled;
         let rows = if Instant::now() < until { DEPTH_ROWS } else { 0 };
         let mut depth = counter.count(group, &self.lane_blocks, &backlog, rows).await;
         let mut in_lanes = depth.offsets.clone();
         if depth.accuracy.may_be_more {
             in_lanes.extend(in_lanes.iter().map(|it| it.start).min().map(|lowest| lowest..end));
         }
-        let is_evaluated = self.apply_filter(group, ids, &mut backlog, &in_lanes, until).await;
+        let is_evaluated = self.apply_filter(group, partition, subscription, &mut backlog, &in_lanes, until).await;
         if is_evaluated.is_some() && (depth.also_in_log > 0 || !in_lanes.is_empty()) {
             depth = counter.count(group, &self.lane_blocks, &backlog, rows).await;
         }
@@ -206,7 +210,7 @@ impl Dispatch {
         } else if depth.also_in_log == 0 && depth.accuracy.is_exact() {
             Ok(position)
         } else {
-            self.first_in_log_lane(group, ids, &backlog).await
+            self.first_in_log_lane(group, partition, subscription, &backlog).await
         };
         // Messages with a priority or a delay whose index rows weren't read are included in `in_log_lane`. If the
         // search has found no message of the log's own lane, the whole number consists of such messages.
@@ -233,7 +237,8 @@ impl Dispatch {
     async fn apply_filter(
         &self,
         group: &RaftGroup,
-        (partition, subscription): (PartitionId, SubscriptionId),
+        partition: PartitionId,
+        subscription: SubscriptionId,
         backlog: &mut Backlog,
         in_lanes: &[Range<Offset>],
         until: Instant,
@@ -245,8 +250,8 @@ impl Dispatch {
             let leads = self.cluster.router.groups().get(group).is_some_and(|group| group.leadership().is_self);
             leads && map.subscription_by_id(subscription).is_some()
         };
-        let filter = (subscription, info.filter.as_str());
-        Some(self.evaluations.apply((group, partition), filter, backlog, in_lanes, until, is_needed).await)
+        let filtered = FilteredSubscription { group, partition, subscription, filter: info.filter.as_str() };
+        Some(self.evaluations.apply(filtered, backlog, in_lanes, until, is_needed).await)
     }
 
     /// Takes a snapshot of a subscription's position, after a read barrier. A subscription that takes the unhandled
@@ -273,6 +278,45 @@ impl Dispatch {
         let handle = self.existing(group, subscription).filter(|handle| !handle.commands.is_closed())?;
         let gauges = *handle.gauges.borrow();
         Some((gauges, handle.consumer_stats.report(now_ms)))
+    }
+}
+
+impl AppliedStatus {
+    fn read(group: &RaftGroup, subscription: SubscriptionId, start: Offset, now_ms: u64) -> Self {
+        let status = look(group, subscription, start, |machine, state| {
+            let backlog = Backlog::of(group, machine, state);
+            let end = machine.stable_offset();
+            let counter = DepthCounter::of(machine, state, backlog.first_from(Offset::ZERO), now_ms);
+            Self {
+                standing: state.standing(machine.log_start()..end, machine.deleted(), now_ms),
+                excluded: machine.subscriptions().excluded(subscription),
+                cancelled_total: state.cancelled_total(),
+                end,
+                unsettled: Some(UncountedBacklog { backlog, counter, end }),
+            }
+        });
+        status.unwrap_or_default()
+    }
+}
+
+/// The backlog of each priority that has one, the highest priority first.
+fn priority_depths(depth: &Depth) -> Vec<PriorityDepth> {
+    let of = |counted: &BTreeMap<u8, u64>, priority: u8| counted.get(&priority).copied().unwrap_or(0);
+    let priorities: BTreeSet<u8> = depth.ready.keys().chain(depth.waiting.keys()).copied().collect();
+    let depths = priorities.into_iter().rev().map(|priority| PriorityDepth {
+        priority,
+        ready: of(&depth.ready, priority),
+        waiting: of(&depth.waiting, priority),
+    });
+    depths.collect()
+}
+
+/// The state of the circuit breaker to report. Before the first consumer, no actor runs that could report a state, so
+/// a subscription that has a breaker shows it as closed.
+fn shown_breaker(reported: BreakerState, has_breaker: bool) -> BreakerState {
+    match reported {
+        BreakerState::None if has_breaker => BreakerState::Closed,
+        state => state,
     }
 }
 

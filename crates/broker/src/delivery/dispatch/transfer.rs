@@ -47,8 +47,13 @@ pub(crate) type SettleAtLeaders = for<'a> fn(
 #[derive(Clone, Default)]
 pub(super) struct StoredLeases(Arc<Mutex<BTreeMap<(GroupId, u64), BySubscription>>>);
 
-/// Leases, each with the time at which they were stored.
-type BySubscription = BTreeMap<SubscriptionId, (TransferredLeases, Instant)>;
+type BySubscription = BTreeMap<SubscriptionId, WaitingLeases>;
+
+/// One subscription's leases, and the time at which they were stored.
+struct WaitingLeases {
+    leases: TransferredLeases,
+    since: Instant,
+}
 
 /// A transfer in progress. The partition delivers nothing until the last reference is dropped.
 pub(crate) struct Transfer {
@@ -65,11 +70,15 @@ pub(super) type Transfers = Mutex<BTreeMap<GroupId, Weak<Transfer>>>;
 impl StoredLeases {
     /// Stores leases for the leader of `term`.
     pub(super) fn put(&self, group: GroupId, term: u64, subscription: SubscriptionId, leases: TransferredLeases) {
-        self.0.lock().entry((group, term)).or_default().insert(subscription, (leases, Instant::now()));
+        self.0
+            .lock()
+            .entry((group, term))
+            .or_default()
+            .insert(subscription, WaitingLeases { leases, since: Instant::now() });
     }
 
     pub(super) fn take(&self, group: GroupId, term: u64, subscription: SubscriptionId) -> Option<TransferredLeases> {
-        self.0.lock().get_mut(&(group, term))?.remove(&subscription).map(aged)
+        self.0.lock().get_mut(&(group, term))?.remove(&subscription).map(WaitingLeases::aged)
     }
 
     pub(super) fn has(&self, group: GroupId, term: u64, subscription: SubscriptionId) -> bool {
@@ -86,8 +95,11 @@ impl StoredLeases {
     }
 }
 
-fn aged((leases, since): (TransferredLeases, Instant)) -> TransferredLeases {
-    leases.after(u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX))
+impl WaitingLeases {
+    /// Returns the leases, shortened by the time for which they were stored.
+    fn aged(self) -> TransferredLeases {
+        self.leases.after(u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX))
+    }
 }
 
 impl Dispatch {
@@ -104,7 +116,7 @@ impl Dispatch {
         transfers.retain(|_, transfer| transfer.strong_count() > 0);
         let dispatch = Arc::clone(self);
         let term = group.leadership().term;
-        let queues = Default::default();
+        let queues = Mutex::default();
         let transfer = Arc::new(Transfer { dispatch, group: group.id(), term, settle, queues });
         transfers.insert(group.id(), Arc::downgrade(&transfer));
         (transfer, true)
@@ -213,7 +225,7 @@ impl Transfer {
     /// Removes the leases that the ended actors have stored, and returns them encoded, each with its subscription's id.
     pub(crate) fn take_leases(&self) -> impl Iterator<Item = (u64, Bytes)> {
         let stored = self.dispatch.leases.take_all(self.group, self.term).into_iter();
-        stored.map(|(subscription, it)| (subscription.get(), aged(it).encode()))
+        stored.map(|(subscription, it)| (subscription.get(), it.aged().encode()))
     }
 }
 

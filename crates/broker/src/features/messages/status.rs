@@ -201,7 +201,7 @@ impl Session {
                 wait_ms: wait.as_millis().try_into().unwrap_or(WAIT_MS_MAX),
             };
             match leader {
-                Leader::Local(group) => self.broker.dispatch.statuses((&group, partition), subscription, request).await,
+                Leader::Local(group) => self.broker.dispatch.statuses(&group, partition, subscription, request).await,
                 Leader::Remote(leader, mut client) => {
                     let mut request = tonic::Request::new(request);
                     request.set_timeout(deadline.remaining());

@@ -60,7 +60,7 @@ impl Cluster {
             records.extend_with(publish.records);
         }
 
-        let outcome = self.append_records(&partition, &records, parts, (routing, longest, arrived)).await;
+        let outcome = self.append_records(&partition, &records, parts, routing, longest, arrived).await;
         drop(in_flight);
 
         let mut records = records.into_records();
@@ -83,7 +83,9 @@ impl Cluster {
         partition: &Partition,
         records: &Checked<Vec<Record>>,
         parts: Vec<MergedPart>,
-        (routing, deadline, arrived): (Routing, Deadline, Instant),
+        routing: Routing,
+        deadline: Deadline,
+        arrived: Instant,
     ) -> Result<Result<Appended, AppendRejected>, ApiError> {
         let append = {
             let batch = records.encode(partition.id)?;

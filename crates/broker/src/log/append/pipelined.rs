@@ -46,7 +46,7 @@ impl Cluster {
                 Err(refused) => Ok(Err(refused)),
             };
             let reply = reply.map_err(|_| commit_unknown(&partition))?;
-            Ok(self.finish_append(&partition, reply, (header, client), Routing::Direct)??)
+            Ok(self.finish_append(&partition, reply, header, client, Routing::Direct)??)
         }
     }
 }

@@ -36,6 +36,6 @@ impl PeerService {
         let id = SubscriptionId::new(request.subscription_id);
         let found = self.cluster.find(|map| map.subscription_by_id(id).cloned()).await?;
         let subscription = found.ok_or_else(|| ApiError::subscription_not_found(&id))?;
-        self.broker.dispatch.statuses((&group, &partition), &subscription, request).await
+        self.broker.dispatch.statuses(&group, &partition, &subscription, request).await
     }
 }

@@ -31,7 +31,7 @@ pub struct RequestLine {
 }
 
 /// Writes a line of the access log. A call without an `ip` comes from another node, and isn't logged.
-pub fn log_access((method, path): (&str, &str), code: Code, latency: Duration, ip: Option<IpAddr>, user: &str) {
+pub fn log_access(method: &str, path: &str, code: Code, latency: Duration, ip: Option<IpAddr>, user: &str) {
     if let Some(ip) = ip {
         debug!(target: ACCESS_LOG, path, method, status = spelled(code), ?latency, %ip, user);
     }
@@ -222,7 +222,7 @@ impl Drop for Call {
         let path = calls.paths.get(self.rpc).map_or(self.rpc, String::as_str);
         let CallOrigin { address, name, http } = &self.origin;
         let (method, path) = http.as_ref().map_or(("POST", path), |line| (line.method.as_str(), line.uri.path()));
-        log_access((method, path), self.code, self.started.elapsed(), *address, name.as_deref().unwrap_or_default());
+        log_access(method, path, self.code, self.started.elapsed(), *address, name.as_deref().unwrap_or_default());
         match self.kind {
             CallKind::Unary => {
                 calls.request_seconds.with_label_values(&[self.rpc]).observe(self.started.elapsed().as_secs_f64());

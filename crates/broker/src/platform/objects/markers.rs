@@ -34,11 +34,11 @@ impl Store {
         let (present, mut all): (BTreeSet<_>, BTreeSet<_>) =
             listed.iter().filter_map(|object| parse(&object.name)).partition(|(owner, _)| *owner == node);
         let own: BTreeSet<_> = self.key_ids().into_iter().map(|key| (node, key)).collect();
-        for missing in own.difference(&present) {
-            self.put(&marker(root, missing), Bytes::new()).await?;
+        for (_, missing_key) in own.difference(&present) {
+            self.put(&marker(root, node, missing_key), Bytes::new()).await?;
         }
-        for outdated in present.difference(&own) {
-            self.delete(&marker(root, outdated)).await?;
+        for (_, outdated_key) in present.difference(&own) {
+            self.delete(&marker(root, node, outdated_key)).await?;
         }
         all.extend(own);
         Ok(Markers(all))
@@ -47,8 +47,8 @@ impl Store {
     /// Deletes the markers of nodes that have left the cluster. `map` must be newer than the listing of the markers, or
     /// a node that has just joined would be taken for one that has left.
     pub(crate) async fn prune_markers(&self, root: &str, markers: &Markers, map: &ClusterMap) -> Result<(), ApiError> {
-        for left in markers.0.iter().filter(|(node, _)| !map.nodes.contains_key(node)) {
-            self.delete(&marker(root, left)).await?;
+        for (node, key) in markers.0.iter().filter(|(node, _)| !map.nodes.contains_key(node)) {
+            self.delete(&marker(root, *node, key)).await?;
         }
         Ok(())
     }
@@ -84,6 +84,6 @@ impl Store {
     }
 }
 
-fn marker(root: &str, (node, key): &(NodeId, String)) -> String {
+fn marker(root: &str, node: NodeId, key: &str) -> String {
     format!("{root}/markers/{}.{key}", node.get())
 }
