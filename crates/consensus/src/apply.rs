@@ -215,6 +215,7 @@ impl StateMachine {
         assert!(last.is_none_or(|last| last < index), "entry {index} after {last:?}");
         self.last_applied = Some(entry.log_id);
         self.unsaved_entries += 1;
+
         let before = is_planted(Bug::SnapshotLacksLastEntry).then(|| self.machine().checkpoint());
         let (reply, changes) = match entry.payload {
             EntryPayload::Blank => (None, self.machine().skip(index)),
@@ -234,6 +235,26 @@ impl StateMachine {
                 (Some(self.without_absent(reply, deleted_before.as_ref())), changes)
             }
         };
+
+        self.collect_blocks_and_keep_checkpoints(changes, segments, before.as_ref());
+        if reply == Some(Reply::CleanedUp(true)) {
+            // The checkpoint that this may save needs the offset index up to here.
+            self.store.put_index_blocks(std::mem::take(segments));
+            self.follow_tier();
+            self.follow_rewrite();
+            self.count_absent();
+        }
+        Ok(reply)
+    }
+
+    /// Handles the changes that [`Self::write_rows`] leaves out. `planted_state` is set only by a planted bug, and then
+    /// replaces the state in a checkpoint.
+    fn collect_blocks_and_keep_checkpoints(
+        &self,
+        changes: Vec<Change>,
+        segments: &mut Vec<IndexBlock>,
+        planted_state: Option<&Bytes>,
+    ) {
         for change in changes {
             match change {
                 Change::IndexBlock(segment) => segments.push(segment),
@@ -247,7 +268,7 @@ impl StateMachine {
                 | Change::StreamsTrimmed(_) => {}
                 Change::Checkpoint => {
                     let mut checkpoint = self.checkpoint();
-                    if let Some(before) = &before {
+                    if let Some(before) = planted_state {
                         checkpoint.machine = before.clone();
                     }
                     self.store.keep_checkpoint(&checkpoint);
@@ -255,14 +276,6 @@ impl StateMachine {
                 }
             }
         }
-        if reply == Some(Reply::CleanedUp(true)) {
-            // The checkpoint that this may save needs the offset index up to here.
-            self.store.put_index_blocks(std::mem::take(segments));
-            self.follow_tier();
-            self.follow_rewrite();
-            self.count_absent();
-        }
-        Ok(reply)
     }
 
     /// Whether the entry may finish a rewrite of a keyed topic. Lookups then search the copies' rows in the database.

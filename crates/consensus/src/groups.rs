@@ -2,6 +2,7 @@
 
 mod forward;
 mod settings;
+mod starting;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use openraft::Config;
 use parking_lot::RwLock;
-use quorate_model::{ClusterId, GroupId, MachineKind, NodeId, ReplicaId};
-use quorate_storage::{RaftLog, RecordReader, Stagger, StateStore, Storage, StorageError, StoreHistory};
+use quorate_model::{ClusterId, GroupId, NodeId, ReplicaId};
+use quorate_storage::{Stagger, Storage, StorageError, StoreHistory};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -20,29 +21,21 @@ use tokio::time::Instant;
 use self::settings::openraft_config;
 pub use self::settings::{GroupSpec, GroupsConfig, OpenGroupError, Peer};
 use crate::admission::Admission;
-use crate::apply::{Published, StateMachine};
+use crate::apply::Published;
 use crate::detection::detector::FailureDetector;
 use crate::env::Env;
-use crate::group::{RaftGroup, Restore, Running};
-use crate::log_store::LogStore;
+use crate::group::{RaftGroup, Restore};
 use crate::network::Identity;
-use crate::network::client::NetworkFactory;
 use crate::network::peers::Peers;
 use crate::network::service::RaftService;
 use crate::network::throttle::Throttle;
-use crate::repair::OtherReplicas;
-use crate::snapshot::{self, PurgeLimit};
+use crate::snapshot;
 use crate::supervisor;
-use crate::types::Raft;
-use crate::watchdog::CoreTasks;
 
 /// The leader lease. A leader accepts no write if a majority last responded longer ago. A follower that heard from its
 /// leader within the lease votes for no other candidate, unless the leader's node is down. Chosen to outlast a disk
 /// stall.
 pub(crate) const LEASE_MS: u64 = 2_000;
-
-/// Minimum number of other replicas needed to rebuild a damaged one.
-const OTHERS_TO_REBUILD: usize = 2;
 
 /// Concurrent leadership transfers during shutdown.
 const CONCURRENT_TRANSFERS: usize = 16;
@@ -163,73 +156,6 @@ impl RaftGroups {
         let initializing = crate::initialization::run(group.clone(), spec, self.inner.config.detection);
         self.tasks().spawn_essential("raft_initialization", initializing);
         Ok(group)
-    }
-
-    /// Starts a replica's Raft instance from its state on disk.
-    pub(crate) async fn start(&self, spec: &GroupSpec, published: &Arc<Published>) -> Result<Running, OpenGroupError> {
-        assert_eq!(Arc::strong_count(published), 1, "the previous state machine of group {} still runs", spec.group);
-        let storage = &self.inner.storage;
-        let failed = |source| OpenGroupError::Storage { group: spec.group, source };
-        let invalid = |reason: String| OpenGroupError::State { group: spec.group, reason };
-        if spec.placement.iter().filter(|other| other.id != spec.replica).count() >= OTHERS_TO_REBUILD {
-            storage.check_not_abandoned(spec.replica).await.map_err(failed)?;
-        }
-        storage.complete_diverged_copy(spec.replica).await.map_err(failed)?;
-        let required_entry = storage.required_entry(spec.replica).await.map_err(failed)?;
-        let differs = storage.differs(spec.replica).await.map_err(failed)?.into();
-        let source = Box::new(OtherReplicas { groups: Arc::downgrade(&self.inner), spec: spec.clone() });
-        let log = RaftLog::open_with_source(storage, spec.replica, self.inner.config.tail_cache, Some(source));
-        let log = log.await.map_err(failed)?;
-        let store = StateStore::new(storage, spec.replica);
-        let records = RecordReader::new(log.clone(), store.clone()).with_blocks(Arc::clone(&published.blocks));
-        let purge_limit = Arc::new(PurgeLimit::default());
-        let level = self.inner.peers.known_level();
-        let opening = StateMachine::open(
-            spec.kind,
-            level,
-            log.clone(),
-            store.clone(),
-            Arc::clone(&purge_limit),
-            Arc::clone(published),
-        );
-        let machine = opening.await.map_err(|error| match error.downcast::<StorageError>() {
-            Ok(source) => failed(source),
-            Err(error) => invalid(error.to_string()),
-        })?;
-        let trimmed = machine.watch_trims();
-        storage.record_group(spec.replica, spec.group);
-        let log_store = LogStore::new(log.clone(), store.clone(), purge_limit, self.tasks().clone());
-        let network =
-            NetworkFactory::new(spec.group.get(), self.inner.peers.clone(), log_store.watch_appends(), log.clone());
-        let failed_read = log_store.failed_read();
-        let config = match spec.kind {
-            MachineKind::Partition(_) => Arc::clone(&self.inner.openraft),
-            MachineKind::Meta => Arc::clone(&self.inner.openraft_meta),
-        };
-        let starting = Raft::new(spec.replica.get(), config, network, log_store, machine);
-        let (raft, tasks) = CoreTasks::started_by(starting).await;
-        let raft = raft.map_err(|fatal| {
-            match failed_read.get().or(storage.damaged().borrow().get(&spec.replica)) {
-                // openraft erases the error's type, so look up whether storage recorded damage.
-                Some(damage) => failed(damage.clone()),
-                None => invalid(fatal.to_string()),
-            }
-        })?;
-        self.tasks().spawn_essential("raft_purge", snapshot::purge_when_trimmed(raft.clone(), trimmed));
-        let (verification, diverged, checked_term) = Default::default();
-        Ok(Running {
-            raft,
-            records,
-            store,
-            tasks,
-            log,
-            failed_read,
-            verification,
-            required_entry,
-            diverged,
-            differs,
-            checked_term,
-        })
     }
 
     /// Creates a group that wasn't opened as new, with the voters that it was opened with.
@@ -459,7 +385,7 @@ impl RaftGroups {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use quorate_model::Replica;
+    use quorate_model::{MachineKind, Replica};
 
     use super::*;
     use crate::cluster_tests::Cluster;

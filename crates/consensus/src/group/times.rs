@@ -45,10 +45,13 @@ impl RaftGroup {
             }
         };
         for (block, offsets) in blocks {
-            if newest.is_some_and(|found| rank(found) > rank((offsets.start, block.max_timestamp_ms))) {
+            if newest
+                .is_some_and(|(offset, time_ms)| rank(offset, time_ms) > rank(offsets.start, block.max_timestamp_ms))
+            {
                 break;
             }
-            newest = newest.into_iter().chain(self.newest_in(offsets, &open).await?).max_by_key(|it| rank(*it));
+            let in_block = self.newest_in(offsets, &open).await?;
+            newest = newest.into_iter().chain(in_block).max_by_key(|&(offset, time_ms)| rank(offset, time_ms));
         }
         Ok(newest)
     }
@@ -117,13 +120,13 @@ impl RaftGroup {
                 kept.get(kept.partition_point(|range| range.end <= *offset)).is_some_and(|it| it.contains(offset))
             };
             let records = (base.get()..).map(Offset::new).zip(times).filter(is_kept);
-            newest = records.chain(newest).max_by_key(|it| rank(*it));
+            newest = records.chain(newest).max_by_key(|&(offset, time_ms)| rank(offset, time_ms));
         }
         Ok(newest)
     }
 }
 
 /// Orders records by timestamp. Of two with the same, the earlier one ranks higher.
-fn rank((offset, time_ms): (Offset, u64)) -> (u64, Reverse<Offset>) {
+fn rank(offset: Offset, time_ms: u64) -> (u64, Reverse<Offset>) {
     (time_ms, Reverse(offset))
 }
