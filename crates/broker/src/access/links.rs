@@ -12,12 +12,14 @@ use quorate_proto::catalog::{SchemaBinding, Snapshot};
 pub(crate) type Right<'a> = (P, &'a str);
 
 /// Whether a grant gives a right. An administrator's grant for all names doesn't count.
-fn gives(grant: &Grant, (permission, name): Right<'_>) -> bool {
+fn gives(grant: &Grant, right: Right<'_>) -> bool {
+    let (permission, name) = right;
     grant.role.permits(permission) && grant.pattern.matches(name) && !grant.pattern.matches("")
 }
 
 /// Whether some caller manages the first name, and may read the second.
-fn is_granted(map: &ClusterMap, managed: Right<'_>, (permission, name): Right<'_>) -> bool {
+fn is_granted(map: &ClusterMap, managed: Right<'_>, read: Right<'_>) -> bool {
+    let (permission, name) = read;
     let mut managers = map.access.grants.iter().filter(|(_, grants)| grants.iter().any(|it| gives(it, managed)));
     managers.any(|(caller, _)| map.access.allows(caller, permission, name).is_some())
 }
@@ -47,7 +49,7 @@ pub(crate) fn dependency(
 
 /// Whether a link that a grant allowed in the cluster `granted_in` has lost it. A copy in another cluster has other
 /// keys, and depends on none.
-fn is_revoked(map: &ClusterMap, (granted_in, readers): (u64, &[String]), managed: Right<'_>, read: Right<'_>) -> bool {
+fn is_revoked(map: &ClusterMap, granted_in: u64, readers: &[String], managed: Right<'_>, read: Right<'_>) -> bool {
     let is_from_here = map.id.is_some_and(|id| id.get() == granted_in);
     let may_read =
         |name: &String| name.parse().is_ok_and(|it: Caller| map.access.allows(&it, read.0, read.1).is_some());
@@ -60,11 +62,11 @@ pub(crate) fn is_snapshot_revoked(map: &ClusterMap, name: &str, snapshot: &Snaps
     // Grants don't name a deleted topic that is kept for its subscriptions.
     let managed = (P::SubscriptionsCreate, name);
     let read = (P::TopicsRead, topic.name.as_str());
-    !map.catalog.is_retired(topic.id) && is_revoked(map, (snapshot.granted_in, &snapshot.readers), managed, read)
+    !map.catalog.is_retired(topic.id) && is_revoked(map, snapshot.granted_in, &snapshot.readers, managed, read)
 }
 
 pub(crate) fn is_binding_revoked(map: &ClusterMap, topic: &str, binding: &SchemaBinding) -> bool {
-    is_revoked(map, (binding.granted_in, &binding.readers), (P::TopicsUpdate, topic), (P::TopicsGet, &binding.name))
+    is_revoked(map, binding.granted_in, &binding.readers, (P::TopicsUpdate, topic), (P::TopicsGet, &binding.name))
 }
 
 #[cfg(test)]

@@ -88,14 +88,14 @@ impl<'a> Needs<'a> {
     /// A permission on a subscription that the owners of the topics which it uses also have.
     pub(crate) fn on_attached(&mut self, permission: Permission, subscription: &str) {
         let topics = self.uses(subscription).into_iter().map(|(_, topic)| topic).collect();
-        self.on_either((permission, subscription), (Permission::TopicsDelete, topics));
+        self.on_either(permission, subscription, Permission::TopicsDelete, topics);
     }
 
     /// A permission on a schedule that the owners of its topic also have.
     pub(crate) fn on_schedule(&mut self, permission: Permission, schedule: &str) {
         let topic = self.map.schedules().get(schedule).and_then(|it| self.map.topic_by_id(it.definition.topic));
         let topics = Vec::from_iter(topic.map(|it| it.name.to_string()));
-        self.on_either((permission, schedule), (Permission::TopicsDelete, topics));
+        self.on_either(permission, schedule, Permission::TopicsDelete, topics);
     }
 
     /// A permission on a subscription, or that to publish to the topic of a message. The handler checks whether the
@@ -108,10 +108,10 @@ impl<'a> Needs<'a> {
             let on = On::Task { id: message_id.to_owned(), topic, on_subscription: permission };
             return self.all.push(Need { permission: Permission::TopicsPublish, on });
         }
-        self.on_either((permission, subscription), (Permission::TopicsPublish, Vec::from_iter(topic)));
+        self.on_either(permission, subscription, Permission::TopicsPublish, Vec::from_iter(topic));
     }
 
-    fn on_either(&mut self, (permission, name): (Permission, &str), (instead, topics): (Permission, Vec<String>)) {
+    fn on_either(&mut self, permission: Permission, name: &str, instead: Permission, topics: Vec<String>) {
         self.all.push(Need { permission, on: On::Attached { name: subject(name).to_owned(), topics, instead } });
     }
 
@@ -121,7 +121,7 @@ impl<'a> Needs<'a> {
             Some(Owner::Topic(topic)) => self.map.topic_by_id(topic).map(|it| it.name.to_string()),
             _ => None,
         };
-        self.on_either((permission, snapshot), (Permission::TopicsDelete, Vec::from_iter(topic)));
+        self.on_either(permission, snapshot, Permission::TopicsDelete, Vec::from_iter(topic));
     }
 
     /// The permissions with which a subscription reads and publishes.
@@ -262,29 +262,33 @@ fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
+/// The error for a caller whom this credential doesn't identify.
+fn authentication_error(credential: &Credential) -> ApiError {
+    let why = match credential {
+        Credential::None => "the cluster is closed, and the request has no API key",
+        Credential::Key(_) => "the cluster doesn't know this API key; it may have been revoked",
+        Credential::Unreadable => "authorization: expected `Bearer` and an API key",
+        Credential::Certificate(_) => "the certificate isn't accepted",
+        Credential::WrongPassword(_) => "the user name or the password is wrong",
+        Credential::Token(_) => "the token has expired",
+        Credential::Refused(why) => {
+            return ApiError::new(Reason::Unauthenticated, format!("the token isn't accepted: {why}"));
+        }
+        // Clients don't retry after UNAUTHENTICATED.
+        Credential::Unverified(why) => {
+            return ApiError::new(Reason::Unreachable, format!("the token can't be verified yet: {why}"));
+        }
+    };
+    ApiError::new(Reason::Unauthenticated, why)
+}
+
 impl From<Refusal> for ApiError {
     fn from(refusal: Refusal) -> Self {
         let (caller, Need { permission, on }) = match refusal {
-            Refusal::Unknown(credential, _) => {
-                let why = match credential {
-                    Credential::None => "the cluster is closed, and the request has no API key",
-                    Credential::Key(_) => "the cluster doesn't know this API key; it may have been revoked",
-                    Credential::Unreadable => "authorization: expected `Bearer` and an API key",
-                    Credential::Certificate(_) => "the certificate isn't accepted",
-                    Credential::WrongPassword(_) => "the user name or the password is wrong",
-                    Credential::Token(_) => "the token has expired",
-                    Credential::Refused(why) => {
-                        return ApiError::new(Reason::Unauthenticated, format!("the token isn't accepted: {why}"));
-                    }
-                    // Clients don't retry after UNAUTHENTICATED.
-                    Credential::Unverified(why) => {
-                        return ApiError::new(Reason::Unreachable, format!("the token can't be verified yet: {why}"));
-                    }
-                };
-                return ApiError::new(Reason::Unauthenticated, why);
-            }
+            Refusal::Unknown(credential, _) => return authentication_error(&credential),
             Refusal::Denied(caller, need) => (caller, need),
         };
+
         let denied = |text: String| {
             ApiError::new(Reason::PermissionDenied, text).with("caller", &caller).with("permission", &permission)
         };
@@ -297,6 +301,7 @@ impl From<Refusal> for ApiError {
             let caller = for_shell(&caller.to_string());
             format!("To allow it: quorate access grant {caller} {role} --on {}{choice}", quoted(pattern))
         };
+
         match on {
             On::Cluster => denied(format!("{caller} lacks {permission}. {}", grant("*"))),
             On::Name(name) | On::Attached { name, .. } => {

@@ -1,11 +1,14 @@
 //! Assembles a node's components in startup order.
 
+mod security;
+
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use quorate_consensus::{AdmissionLimits, ClusterTime, Env, GroupSpec, GroupsConfig, Listener, RaftGroup, RaftGroups};
+use quorate_model::level::LOCATIONS_LEVEL;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{ClusterMap, GroupId, MachineKind, NodeInfo, Reason, ReplicaId};
 use quorate_storage::{NodeIdentity, Storage, StoreHistory, TailCacheLimits};
@@ -13,26 +16,21 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{error, info, warn};
 
+use self::security::Security;
 use super::{BrokerNode, ClientListeners, Runtimes, Sockets, StartError};
-use crate::access::openness;
-use crate::access::tokens::Tokens;
 use crate::control::membership::closing::AdminKey;
-use crate::control::membership::credentials::{self, Credentials};
 use crate::control::membership::identity::{self, IdentityError};
 use crate::control::membership::readiness::Readiness;
-use crate::control::membership::{authority, bootstrap, join, kafka_address, older_copy, skipped_ids, upgrade};
+use crate::control::membership::{bootstrap, join, kafka_address, older_copy, skipped_ids, upgrade};
 use crate::control::placement::reconcile::{self, Reconciler};
 use crate::features::blobs::engine::Blobs;
 use crate::features::schemas::engine::Validators;
 use crate::features::tier::engine::{TierReader, TierStore};
-use crate::net::node_tls::{EncryptedEnv, NodeTls};
-use crate::net::tls::ClientTls;
-use crate::net::tls::clients::ClientAuthorities;
 use crate::platform::background::Background;
 use crate::platform::failure::{FailureSignal, NodeFailure};
 use crate::platform::limits::MERGED_APPEND_BYTES;
 use crate::platform::metrics::Metrics;
-use crate::platform::settings::Settings;
+use crate::platform::settings::{Addresses, Settings};
 use crate::routing::caller_limits::CallerLimits;
 use crate::routing::cluster::{Cluster, StartupConfig, initial_voters};
 use crate::routing::leaders::LeaderCache;
@@ -49,183 +47,166 @@ pub(super) async fn start(
     config: Settings,
     runtimes: Runtimes,
     storage: Storage,
-    mut listeners: Sockets,
+    sockets: Sockets,
 ) -> Result<(BrokerNode, ClientListeners), StartError> {
     let metrics = Arc::new(Metrics::new()?);
     metrics.observe_storage(&storage);
-    let tier = config.tier.clone().map(|settings| TierStore::new(settings, Arc::clone(&metrics)));
-    if let Some(tier) = &tier {
-        storage.use_tier(Arc::new(TierReader::new(Arc::clone(tier), runtimes.requests.clone())));
-    }
-    let tls = ClientTls::load(&config)?;
-    let authorities = ClientAuthorities::load(config.tls.client_ca_file.clone())?;
-    let tokens = config.jwt.clone().map(Tokens::new);
-    let addresses = listeners.addresses;
-    if let Some(tls) = &tls {
-        listeners.client = tls.secure(listeners.client, Arc::clone(&authorities));
-        listeners.kafka = listeners.kafka.map(|listener| tls.secure(listener, Arc::clone(&authorities)));
-    }
-    let node_tls = Arc::new(NodeTls::new(Arc::clone(&authorities)));
-    let mut env = env;
-    if env.has_tls() {
-        if let Some(own) = credentials::load(&storage).await? {
-            node_tls.use_credentials(&own).map_err(|error| IdentityError::Credentials(error.to_string()))?;
-        }
-        node_tls.follow(&recovered_map(&storage).await?);
-        listeners.peer = node_tls.secure(listeners.peer);
-        if tls.is_none() {
-            listeners.client = node_tls.secure_clients(listeners.client);
-            listeners.kafka = listeners.kafka.map(|listener| node_tls.secure_clients(listener));
-        }
-        env = Arc::new(EncryptedEnv { inner: env, tls: Arc::clone(&node_tls) });
-    }
-    env = Arc::new(ClusterTime::new(env));
-    older_copy::check(&storage, &config).await?;
-    let config = join::settle(&env, &storage, config, &addresses, &node_tls).await?;
-    let identity = identity::settle(&storage, &config).await?;
-    let recovered = recovered_map(&storage).await?;
-    let admin_key = AdminKey::load(&config, &recovered)?;
-    if config.cluster.found && recovered.nodes.len() > 1 {
-        warn!(
-            "cluster.found is no longer needed: replace it by cluster.join with other nodes of the cluster. If this node lost its disk, \
-             it would found a second cluster"
-        );
-    }
-    storage.load_diverged_copies().await.map_err(IdentityError::Storage)?;
-    storage.limit_tail_caches(config.limits.tail_cache_bytes);
-    let history = StoreHistory::begin(&storage, identity.store_id, config.cluster.accept_older_data);
-    let history = history.await.map_err(IdentityError::Storage)?;
-    let groups = RaftGroups::new(
-        groups_config(&config, &identity),
-        Arc::clone(&env),
-        storage.clone(),
-        history.clone(),
-        runtimes.consensus.clone(),
-    )?;
+    let tier = open_tier(&config, &metrics, &storage, &runtimes);
+    let security = Security::load(&config)?;
+    let (env, Sockets { client, kafka, peer, addresses }) = security.secure(env, &storage, sockets).await?;
+    let env: Arc<dyn Env> = Arc::new(ClusterTime::new(env));
 
-    let draining = CancellationToken::new();
+    older_copy::check(&storage, &config).await?;
+    let config = join::settle(&env, &storage, config, &addresses, &security.node_tls).await?;
+    let Recovered { identity, map, admin_key, history } = recover(&storage, &config).await?;
+    let settings = groups_config(&config, &identity);
+    let runtime = runtimes.consensus.clone();
+    let groups = RaftGroups::new(settings, Arc::clone(&env), storage.clone(), history.clone(), runtime)?;
+
     let stopping = CancellationToken::new();
     let alarm = FailureSignal::new();
     let background = Background::new(metrics.tasks.clone(), alarm.clone(), stopping.clone());
-    let map = MapView::new(recovered, &initial_voters(&config.cluster.voters));
-    let leaders = LeaderCache::new();
-    let router = Router::new(config.node.id, groups.clone(), leaders.clone(), map.clone());
-    let (client_address, peer_address) = addresses.advertised(&config.node);
-    let zone = config.node.zone.clone();
-    let info = NodeInfo { client_address, peer_address, store_id: identity.store_id, zone, level: env.feature_level() };
-    let cluster = Arc::new(Cluster {
-        config: StartupConfig {
-            name: config.cluster.name.clone(),
-            started_ms: env.wall_clock_ms(),
-            data_dir: config.node.data_dir.clone(),
-            is_restored: config.cluster.accept_older_data,
-            info,
-            may_hold_upgrade: config.cluster.hold_upgrade,
-            expires_without_subscriber: config.expire_without_subscriber,
-            kafka_limits: config.kafka,
-        },
-        node: config.node.id,
-        peers: Peers::new(Arc::clone(&env), map.clone(), &config.cluster.voters),
-        map,
-        node_tls,
-        certificate: tls.as_ref().map(|tls| Arc::clone(&tls.certificate)),
-        forecasts: Default::default(),
-        message_times: Default::default(),
-        cleanup: Default::default(),
-        router,
-        env,
-        admission: groups.admission().clone(),
-        blobs: Blobs::new(config.blobs.clone(), Arc::clone(&metrics)),
-        tier,
-        reads: Reads::new(config.limits.readers, config.limits.read_ahead_bytes),
-        caller_limits: CallerLimits::new(config.limits.unshared),
-        metrics,
-        background,
-        schemas: Validators::new(config.limits.in_flight_bytes),
-        appends: Merger::new(MERGED_APPEND_BYTES),
-        metadata_lacks_quorum: AtomicBool::new(false),
-        draining: draining.clone(),
-    });
-    for store in config.blobs.iter().map(|it| &it.store).chain(config.tier.iter().map(|it| &it.store)) {
-        let maps = cluster.map.watch();
-        store
-            .share_with_older(Box::new(move || maps.borrow().writable_level() < quorate_model::level::LOCATIONS_LEVEL));
-    }
+    let startup_config = startup_config(&config, &*env, &addresses, identity.store_id);
+    let components = Components { startup_config, env, map, groups: groups.clone(), tier, metrics, background };
+    let cluster = components.assemble(&config, &security);
     let broker = Arc::new(Broker::new(&cluster, storage.clone(), &config, runtimes.requests.clone()));
-    let readiness = Readiness::new(draining.clone());
+    let readiness = Readiness::new(cluster.draining.clone());
     let tasks = cluster.background.on(&runtimes.consensus);
-    let parts = Parts { config: &config, cluster: &cluster, groups: &groups, stopping, tasks: &tasks, alarm };
+    let startup = Startup { config: &config, cluster: &cluster, groups: &groups, stopping, tasks: &tasks, alarm };
 
-    parts.watch_for_failures(&storage, history);
-    let metadata = parts.open_metadata_group().await?;
-    parts.connect_peers(metadata.as_ref());
-    if is_planted(Bug::UnmentionedDataDeleted) {
-        // The planted bug: trust the configuration, which gives an initial voter only the metadata replica.
-        let metadata = ReplicaId::of_metadata_voter(config.node.id);
-        for replica in storage.list_replicas().await.unwrap_or_default() {
-            if replica != metadata {
-                let _ = storage.destroy_replica(replica).await;
-            }
-        }
-    }
-    let found = storage.replicas_with_groups().await.map_err(IdentityError::Storage)?;
-    let reconciler = Reconciler {
-        cluster: Arc::clone(&cluster),
-        groups: groups.clone(),
-        storage: storage.clone(),
-        voters: config.cluster.voters.clone(),
-        found: found.into_iter().filter_map(|(replica, group)| Some((replica, group?))).collect(),
-        readiness: readiness.clone(),
-        alarm: parts.alarm.clone(),
-    };
-    tasks.spawn_once("replica_placement", reconciler.run());
-    super::tasks::start(&broker, &config, &runtimes, &readiness, &parts.alarm);
-    if let Some(tls) = &tls {
-        tls.start_reloading(&tasks);
-    }
-    authorities.start_reloading(&tasks);
-    if cluster.env.has_tls() {
-        let own = credentials::load(&storage).await?;
-        let keeper = Credentials { cluster: Arc::clone(&cluster), storage: storage.clone(), own };
-        tasks.spawn_once("node_certificate", keeper.run());
-        tasks.spawn("certificate_authority", Arc::clone(&cluster), authority::run);
-    }
-    if admin_key.is_none() {
-        let context = (Arc::clone(&cluster), Arc::clone(&broker.access), addresses.client.clone());
-        tasks.spawn("open_warning", context, |(cluster, access, address)| {
-            openness::warn_if_open(cluster, access, address)
-        });
-    }
-    if let Some(tokens) = &tokens {
-        tasks.spawn("token_key_reload", Arc::clone(tokens), Tokens::follow);
-    }
-    let closed = parts.serve_peers(&broker, listeners.peer, admin_key);
-    parts.register(readiness.clone());
-    let kafka_address = addresses.advertised_kafka(&config.node);
-    let context = (Arc::clone(&cluster), kafka_address.clone());
-    tasks.spawn("kafka_address", context, |(cluster, address)| kafka_address::publish(cluster, address));
+    startup.watch_for_failures(&storage, history);
+    startup.open_replicas(&storage, &readiness).await?;
+    super::tasks::start(&broker, &config, &runtimes, &readiness, &startup.alarm);
+    security.start_tasks(&tasks, &broker, admin_key.is_some(), &addresses).await?;
+    let closed = startup.serve_peers(&broker, peer, admin_key);
+    startup.register(readiness.clone());
+    let kafka_address = startup.publish_kafka_address(&addresses);
     info!(node = %config.node.id, cluster = config.cluster.name, client = addresses.client, peer = addresses.peer, "node started");
 
-    let Parts { stopping, alarm, .. } = parts;
-    let client_tasks = TaskTracker::new();
-    let drain_time = Duration::from_millis(config.limits.drain_ms);
     let node = BrokerNode {
         broker,
         addresses,
         runtimes,
         readiness,
-        tokens,
+        tokens: security.tokens,
         closed,
-        stopping,
-        client_tasks,
-        alarm,
-        drain_time,
+        stopping: startup.stopping,
+        client_tasks: TaskTracker::new(),
+        alarm: startup.alarm,
+        drain_time: Duration::from_millis(config.limits.drain_ms),
     };
-    Ok((node, ClientListeners { client: listeners.client, kafka: listeners.kafka.zip(kafka_address) }))
+    Ok((node, ClientListeners { client, kafka: kafka.zip(kafka_address) }))
+}
+
+/// Creates the tier's store if one is configured, and lets the storage read from it.
+fn open_tier(
+    config: &Settings,
+    metrics: &Arc<Metrics>,
+    storage: &Storage,
+    runtimes: &Runtimes,
+) -> Option<Arc<TierStore>> {
+    let tier = TierStore::new(config.tier.clone()?, Arc::clone(metrics));
+    storage.use_tier(Arc::new(TierReader::new(Arc::clone(&tier), runtimes.requests.clone())));
+    Some(tier)
+}
+
+/// The state that a node loads before it opens its Raft groups.
+struct Recovered {
+    identity: NodeIdentity,
+    /// The cluster map that the last run saved. It is empty at the first start.
+    map: ClusterMap,
+    /// The first administrator's key, if this node bootstraps a cluster with access control.
+    admin_key: Option<AdminKey>,
+    history: StoreHistory,
+}
+
+/// Checks that the data directory is this node's, loads its state, and records this start in its history.
+async fn recover(storage: &Storage, config: &Settings) -> Result<Recovered, StartError> {
+    let identity = identity::settle(storage, config).await?;
+    let map = recovered_map(storage).await?;
+    let admin_key = AdminKey::load(config, &map)?;
+    if config.cluster.found && map.nodes.len() > 1 {
+        warn!(
+            "cluster.found is no longer needed: replace it by cluster.join with other nodes of the cluster. If this node lost its disk, \
+             it would found a second cluster"
+        );
+    }
+
+    storage.load_diverged_copies().await.map_err(IdentityError::Storage)?;
+    storage.limit_tail_caches(config.limits.tail_cache_bytes);
+    let history = StoreHistory::begin(storage, identity.store_id, config.cluster.accept_older_data);
+    let history = history.await.map_err(IdentityError::Storage)?;
+    Ok(Recovered { identity, map, admin_key, history })
+}
+
+fn startup_config(config: &Settings, env: &dyn Env, addresses: &Addresses, store_id: u64) -> StartupConfig {
+    let (client_address, peer_address) = addresses.advertised(&config.node);
+    let zone = config.node.zone.clone();
+    let info = NodeInfo { client_address, peer_address, store_id, zone, level: env.feature_level() };
+    StartupConfig {
+        name: config.cluster.name.clone(),
+        started_ms: env.wall_clock_ms(),
+        data_dir: config.node.data_dir.clone(),
+        is_restored: config.cluster.accept_older_data,
+        info,
+        may_hold_upgrade: config.cluster.hold_upgrade,
+        expires_without_subscriber: config.expire_without_subscriber,
+        kafka_limits: config.kafka,
+    }
+}
+
+/// The parts of the [`Cluster`] that earlier steps of the start have created.
+struct Components {
+    startup_config: StartupConfig,
+    env: Arc<dyn Env>,
+    map: ClusterMap,
+    groups: RaftGroups,
+    tier: Option<Arc<TierStore>>,
+    metrics: Arc<Metrics>,
+    background: Background,
+}
+
+impl Components {
+    fn assemble(self, config: &Settings, security: &Security) -> Arc<Cluster> {
+        let Self { startup_config, env, map, groups, tier, metrics, background } = self;
+        let map = MapView::new(map, &initial_voters(&config.cluster.voters));
+        let router = Router::new(config.node.id, groups.clone(), LeaderCache::new(), map.clone());
+        let cluster = Arc::new(Cluster {
+            config: startup_config,
+            node: config.node.id,
+            peers: Peers::new(Arc::clone(&env), map.clone(), &config.cluster.voters),
+            map,
+            node_tls: Arc::clone(&security.node_tls),
+            certificate: security.client_tls.as_ref().map(|tls| Arc::clone(&tls.certificate)),
+            forecasts: Default::default(),
+            message_times: Default::default(),
+            cleanup: Default::default(),
+            router,
+            env,
+            admission: groups.admission().clone(),
+            blobs: Blobs::new(config.blobs.clone(), Arc::clone(&metrics)),
+            tier,
+            reads: Reads::new(config.limits.readers, config.limits.read_ahead_bytes),
+            caller_limits: CallerLimits::new(config.limits.unshared),
+            metrics,
+            background,
+            schemas: Validators::new(config.limits.in_flight_bytes),
+            appends: Merger::new(MERGED_APPEND_BYTES),
+            metadata_lacks_quorum: AtomicBool::new(false),
+            draining: CancellationToken::new(),
+        });
+
+        // Until the cluster's upgrade is finished, older nodes must be able to find the objects in these stores.
+        for store in config.blobs.iter().map(|it| &it.store).chain(config.tier.iter().map(|it| &it.store)) {
+            let maps = cluster.map.watch();
+            store.share_with_older(Box::new(move || maps.borrow().writable_level() < LOCATIONS_LEVEL));
+        }
+        cluster
+    }
 }
 
 /// State shared by the later startup steps.
-struct Parts<'a> {
+struct Startup<'a> {
     config: &'a Settings,
     cluster: &'a Arc<Cluster>,
     groups: &'a RaftGroups,
@@ -235,7 +216,7 @@ struct Parts<'a> {
     alarm: FailureSignal,
 }
 
-impl Parts<'_> {
+impl Startup<'_> {
     fn watch_for_failures(&self, storage: &Storage, history: StoreHistory) {
         self.tasks.spawn_once("older_copy_watch", self.alarm.clone().raise_on(older_copy::found(history)));
         let storage = storage.clone();
@@ -251,6 +232,34 @@ impl Parts<'_> {
             }
         };
         self.tasks.spawn_once("raft_watch", self.alarm.clone().raise_on(failed));
+    }
+
+    /// Opens the metadata replica, connects to the other nodes, and starts the task that opens the partitions.
+    async fn open_replicas(&self, storage: &Storage, readiness: &Readiness) -> Result<(), StartError> {
+        let metadata = self.open_metadata_group().await?;
+        self.connect_peers(metadata.as_ref());
+        if is_planted(Bug::UnmentionedDataDeleted) {
+            // The planted bug: trust the configuration, which gives an initial voter only the metadata replica.
+            let metadata = ReplicaId::of_metadata_voter(self.config.node.id);
+            for replica in storage.list_replicas().await.unwrap_or_default() {
+                if replica != metadata {
+                    let _ = storage.destroy_replica(replica).await;
+                }
+            }
+        }
+
+        let found = storage.replicas_with_groups().await.map_err(IdentityError::Storage)?;
+        let reconciler = Reconciler {
+            cluster: Arc::clone(self.cluster),
+            groups: self.groups.clone(),
+            storage: storage.clone(),
+            voters: self.config.cluster.voters.clone(),
+            found: found.into_iter().filter_map(|(replica, group)| Some((replica, group?))).collect(),
+            readiness: readiness.clone(),
+            alarm: self.alarm.clone(),
+        };
+        self.tasks.spawn_once("replica_placement", reconciler.run());
+        Ok(())
     }
 
     /// Opens this node's metadata replica, if the saved map places one here or the node is an initial voter.
@@ -348,6 +357,14 @@ impl Parts<'_> {
                 Err(failure) => alarm.raise(failure),
             }
         });
+    }
+
+    /// Starts the task that keeps this node's address for Kafka clients in the cluster map, and returns that address.
+    fn publish_kafka_address(&self, addresses: &Addresses) -> Option<String> {
+        let advertised = addresses.advertised_kafka(&self.config.node);
+        let context = (Arc::clone(self.cluster), advertised.clone());
+        self.tasks.spawn("kafka_address", context, |(cluster, address)| kafka_address::publish(cluster, address));
+        advertised
     }
 }
 

@@ -1,23 +1,22 @@
 //! Operator requests that inspect and change nodes and replica placement.
 
-use std::collections::BTreeMap;
+mod status;
 
-use futures::future::join_all;
 use quorate_model::level::HINTS_LEVEL;
 use quorate_model::limits::ZONE_BYTES_MAX;
 use quorate_model::meta::Sizes;
 use quorate_model::meta::hints::HintCommand;
 use quorate_model::meta::zones::ZonesChange;
 use quorate_model::{
-    BalanceTolerance, ClusterMap, GroupId, MetaCommand, NodeCommand, NodeId, PartitionState, ReplicaCommand, ReplicaId,
-    TopicName, UnreachableNodes,
+    BalanceTolerance, ClusterMap, GroupId, MetaCommand, NodeCommand, NodeId, ReplicaCommand, TopicName,
+    UnreachableNodes,
 };
-use quorate_proto::{internal, v1};
+use quorate_proto::v1;
 
 use crate::control::placement::replica_repair;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
-use crate::routing::status::{status_of, update_sizes};
+use crate::routing::status::update_sizes;
 use crate::session::Session;
 use crate::session::operations::unary_operations;
 
@@ -146,113 +145,12 @@ impl Session {
         Ok(v1::UpdateZonesResponse {})
     }
 
-    pub(crate) async fn cluster_status(&self, deadline: Deadline) -> v1::GetStatusResponse {
-        let cluster = &self.cluster;
-        let map = cluster.fresh_map(deadline).await;
-        let answers =
-            join_all(map.nodes.keys().map(|node| async move { (*node, status_of(cluster, *node).await) })).await;
-        let answers: BTreeMap<NodeId, Option<internal::GetNodeStatusResponse>> = answers.into_iter().collect();
-        let lagging: BTreeMap<u64, &internal::LaggingGroup> = answers
-            .values()
-            .flatten()
-            .flat_map(|answer| &answer.lagging)
-            .map(|group| (group.group_id, group))
-            .collect();
-
-        let is_down = |node: NodeId| answers.get(&node).is_none_or(Option::is_none);
-        // A leader counts while a majority of its replicas is up.
-        let leader = |state: &PartitionState| {
-            let up = state.replicas.iter().filter(|replica| !is_down(replica.node)).count();
-            let known = cluster.router.leader(state.group).map(|leader| leader.node);
-            known.filter(|node| up > state.replicas.len() / 2 && !is_down(*node))
-        };
-        let leads = |node: NodeId| {
-            let partitions = map.groups().filter(|state| state.group != GroupId::METADATA);
-            u32::try_from(partitions.filter(|state| leader(state) == Some(node)).count()).unwrap_or(u32::MAX)
-        };
-        let metadata_leader = map.groups().find(|state| state.group == GroupId::METADATA).and_then(leader);
-        let nodes = map.nodes.iter().map(|(node, info)| {
-            let answer = answers.get(node).and_then(Option::as_ref);
-            v1::NodeStatus {
-                node_id: node.get(),
-                address: info.client_address.clone(),
-                zone: info.zone.clone(),
-                answers: answer.is_some(),
-                draining: map.draining.contains_key(node),
-                successor_node_id: map.draining.get(node).copied().flatten().map_or(0, NodeId::get),
-                replicas: u32::try_from(map.replicas_on(*node).count()).unwrap_or(u32::MAX),
-                leads: leads(*node),
-                disk_bytes: answer.map_or(0, |answer| answer.disk_bytes),
-                disk_free_bytes: answer.map_or(0, |answer| answer.disk_free_bytes),
-                started_ms: answer.map_or(0, |answer| answer.started_ms),
-                disk_full_in: answer.and_then(|answer| answer.disk_full_in),
-                certificate_expires_ms: answer.map_or(0, |answer| answer.certificate_expires_ms),
-                certificate_problem: answer.map(|answer| answer.certificate_problem.clone()).unwrap_or_default(),
-                version: answer.map(|answer| answer.version.clone()).unwrap_or_default(),
-                feature_level: answer.map_or(0, |answer| answer.feature_level).max(info.level),
-                task_failures: answer.map(|answer| answer.task_failures.clone()).unwrap_or_default(),
-                disk_is_slow: answer.is_some_and(|answer| answer.disk_is_slow),
-                diverged_copies: answer.map(|answer| answer.diverged_copies.clone()).unwrap_or_default(),
-            }
-        });
-        let condition = |state: &PartitionState| {
-            let led_by = leader(state);
-            // A node that has lost its quorum may still report as the leader, and no longer knows who is behind.
-            let behind = lagging
-                .get(&state.group.get())
-                .filter(|_| led_by.is_some())
-                .map_or(&[][..], |group| &group.replicas[..]);
-            let entries: BTreeMap<ReplicaId, _> = behind.iter().map(|it| (ReplicaId::new(it.replica_id), it)).collect();
-            let is_unsound = |node: NodeId| {
-                let answer = answers.get(&node).and_then(Option::as_ref);
-                answer.is_some_and(|answer| answer.unsound_group_ids.contains(&state.group.get()))
-            };
-            let differs = |node: &NodeId| {
-                let answer = answers.get(node).and_then(Option::as_ref);
-                answer.is_some_and(|answer| answer.differing_group_ids.contains(&state.group.get()))
-            };
-            let lags = |replica: &&quorate_model::Replica| {
-                // A nearly full disk takes no more messages, but still takes changes of the metadata.
-                let is_full = state.group != GroupId::METADATA && cluster.router.groups().has_low_disk(replica.node);
-                let is_faulty = is_unsound(replica.node) || differs(&replica.node);
-                is_down(replica.node) || is_faulty || is_full || entries.contains_key(&replica.id)
-            };
-            let lagging_node_ids: Vec<u64> =
-                state.replicas.iter().filter(lags).map(|replica| replica.node.get()).collect();
-            if led_by.is_some() && lagging_node_ids.is_empty() && state.moving.is_none() {
-                return None;
-            }
-            let (topic, partition) = name(&map, state.group);
-            let joining = state.moving.and_then(|moving| entries.get(&moving.joining?.id));
-            Some(v1::PartitionCondition {
-                topic,
-                partition,
-                replica_node_ids: state.replicas.iter().map(|replica| replica.node.get()).collect(),
-                leader_node_id: led_by.map_or(0, NodeId::get),
-                lagging_node_ids,
-                differing_node_ids: state.replicas.iter().map(|it| it.node).filter(differs).map(NodeId::get).collect(),
-                r#move: state.moving.map(|moving| v1::ReplicaMove {
-                    to_node_id: moving.joining.map_or(0, |joining| joining.node.get()),
-                    from_node_id: moving.leaving.map_or(0, |leaving| leaving.node.get()),
-                    entries_behind: joining.map_or(0, |it| it.entries_behind),
-                    percent_copied: joining.map(|it| it.percent_copied),
-                    turned_back: moving.turned_back,
-                }),
-            })
-        };
-        v1::GetStatusResponse {
-            cluster: cluster.config.name.clone(),
-            version: map.version,
-            metadata_leader_node_id: metadata_leader.map_or(0, NodeId::get),
-            nodes: nodes.collect(),
-            leader_zone: map.configured_leader_zone().unwrap_or_default().to_owned(),
-            kafka_reads_in_zone: map.kafka_reads_in_zone(),
-            feature_level: map.level,
-            // A node whose map is older than this one may not know yet that the upgrade is finished.
-            upgrade_held: answers.values().flatten().any(|it| it.holds_upgrade && it.feature_level > map.level),
-            partitions: u32::try_from(map.groups().count().saturating_sub(1)).unwrap_or(u32::MAX),
-            conditions: map.groups().filter(|state| !state.replicas.is_empty()).filter_map(condition).collect(),
-        }
+    async fn handle_get_status(
+        &self,
+        _: v1::GetStatusRequest,
+        deadline: Deadline,
+    ) -> Result<v1::GetStatusResponse, ApiError> {
+        Ok(self.cluster_status(deadline).await)
     }
 }
 
@@ -261,14 +159,4 @@ pub(crate) fn name(map: &ClusterMap, group: GroupId) -> (String, u32) {
     let partition = map.partition(group).map(|(partition, _)| partition);
     let topic = partition.and_then(|partition| map.topic_by_id(partition.topic));
     (topic.map_or_else(String::new, |topic| topic.name.to_string()), partition.map_or(0, |partition| partition.index))
-}
-
-impl Session {
-    async fn handle_get_status(
-        &self,
-        _: v1::GetStatusRequest,
-        deadline: Deadline,
-    ) -> Result<v1::GetStatusResponse, ApiError> {
-        Ok(self.cluster_status(deadline).await)
-    }
 }

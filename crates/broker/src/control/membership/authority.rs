@@ -51,7 +51,7 @@ fn next(map: &ClusterMap) -> Option<Result<CertificateCommand, rcgen::Error>> {
     map.access.certificates.nodes.iter().find_map(|(node, known)| {
         let hosts = hosts(map.nodes.get(node)?, map.kafka_address(*node));
         let is_due = known.certificate.is_empty() || known.hosts != hosts;
-        is_due.then(|| sign((&map.access.certificates.authority, key), *node, &known.public_key, hosts))
+        is_due.then(|| sign(&map.access.certificates.authority, key, *node, &known.public_key, hosts))
     })
 }
 
@@ -95,7 +95,8 @@ pub(crate) fn new_authority() -> Result<(Vec<u8>, PrivateKey), rcgen::Error> {
 
 /// Signs a certificate with an authority's certificate and key.
 fn sign(
-    (authority_certificate, authority_key): (&[u8], &PrivateKey),
+    authority_certificate: &[u8],
+    authority_key: &PrivateKey,
     node: NodeId,
     public_key: &[u8],
     hosts: Vec<String>,
@@ -168,8 +169,7 @@ mod tests {
         let hosts = hosts(&map.nodes[&node], Some("kafka-3.example.com:9092"));
         assert_eq!(hosts, ["::1", "broker-3", "kafka-3.example.com"]);
         assert_eq!(super::hosts(&info("node-2.quorate.internal"), None), ["::1"], "another node's name");
-        let CertificateCommand::Issue { signed, .. } = sign((&authority, &key), node, &public_key, hosts).unwrap()
-        else {
+        let CertificateCommand::Issue { signed, .. } = sign(&authority, &key, node, &public_key, hosts).unwrap() else {
             panic!("no certificate")
         };
         assert_eq!(node_of(&signed.certificate, &map), None, "the key isn't registered");
@@ -183,7 +183,7 @@ mod tests {
         let cluster = || new_authority().unwrap();
         let node = |number: u64, (authority, authority_key): &(Vec<u8>, PrivateKey)| {
             let (key, public_key) = new_key().unwrap();
-            let issued = sign((authority, authority_key), NodeId::new(number), &public_key, Vec::new()).unwrap();
+            let issued = sign(authority, authority_key, NodeId::new(number), &public_key, Vec::new()).unwrap();
             let CertificateCommand::Issue { signed, .. } = issued else { panic!("no certificate") };
             let certificate = signed.certificate;
             let authority = authority.clone();

@@ -94,34 +94,10 @@ pub(crate) async fn settle(
         damaged_disk::refuse_bootstrap(storage, &config).await?;
         return Ok(config);
     }
-    // Save the store id first: a retry with the same store id gets the same node id.
-    let identity = match storage.load_identity().await? {
-        Some(identity) => identity,
-        None => {
-            let cluster = String::new();
-            let node = NodeId::default();
-            let store_id = fastrand::u64(1..);
-            let unassigned = NodeIdentity { cluster, node, store_id };
-            storage.save_identity(&unassigned).await?;
-            unassigned
-        }
-    };
+
+    let identity = load_or_create_identity(storage).await?;
     let has_joined = identity.node != NodeId::default();
-    let cluster = match &identity.cluster {
-        known if has_joined => known.clone(),
-        _ if config.names_cluster => config.cluster.name.clone(),
-        _ => String::new(),
-    };
-    let (client_address, peer_address) = addresses.advertised(&config.node);
-    let node = RegisterRequest {
-        cluster,
-        node_id: if has_joined { identity.node.get() } else { config.node.id.get() },
-        client_address,
-        peer_address,
-        store_id: identity.store_id,
-        zone: config.node.zone.clone(),
-        level: env.feature_level(),
-    };
+    let node = describe_node(&config, addresses, &identity, env.feature_level());
     let invited = match &config.cluster.invitation_file {
         Some(file) if !has_joined => Some(Invited::new(env, Invitation::read(file)?, storage).await?),
         _ => None,
@@ -130,16 +106,8 @@ pub(crate) async fn settle(
     if !has_joined {
         info!(asked = config.cluster.join.join(","), "asking the cluster to take this node in");
     }
-    // A request to join also registers the node, so it must not end a held upgrade.
-    let saved = storage.load_cluster_map().await?.and_then(|map| ClusterMap::decode(&map).ok());
-    let mut level = first_level(config.cluster.hold_upgrade, saved.map_or(0, |map| map.level), node.level);
-    let answer = loop {
-        let request = AdmissionRequest::new(RegisterRequest { level, ..node.clone() }, has_joined, invited.as_ref());
-        match ask(env, &config.cluster.join, request, tls).await {
-            Err(JoinError::Refused { reason: Reason::NodeOutdated, .. }) if level < node.level => level += 1,
-            answer => break answer,
-        }
-    };
+
+    let answer = ask_with_lowest_level(env, storage, &config, &node, has_joined, invited.as_ref(), tls).await;
     let identity = match answer {
         Ok(JoinResponse { cluster, node_id, cluster_map }) => {
             if let Some(invited) = &invited {
@@ -160,6 +128,7 @@ pub(crate) async fn settle(
         }
         Err(error) => return Err(error),
     };
+
     if !config.names_cluster {
         config.cluster.name.clone_from(&identity.cluster);
     }
@@ -167,6 +136,61 @@ pub(crate) async fn settle(
         config.node.id = identity.node;
     }
     Ok(config)
+}
+
+/// Loads the data directory's identity. A new directory gets a store id, but no node id yet. The store id is saved
+/// before the node asks to join, because a retry with the same store id gets the same node id.
+async fn load_or_create_identity(storage: &Storage) -> Result<NodeIdentity, StorageError> {
+    if let Some(identity) = storage.load_identity().await? {
+        return Ok(identity);
+    }
+
+    let unassigned = NodeIdentity { cluster: String::new(), node: NodeId::default(), store_id: fastrand::u64(1..) };
+    storage.save_identity(&unassigned).await?;
+    Ok(unassigned)
+}
+
+/// Describes this node for a request to join. A node that has joined before gives its saved id and cluster name. A new
+/// node gives the configured ones, and leaves out what isn't configured.
+fn describe_node(config: &Settings, addresses: &Addresses, identity: &NodeIdentity, level: u32) -> RegisterRequest {
+    let has_joined = identity.node != NodeId::default();
+    let cluster = match &identity.cluster {
+        known if has_joined => known.clone(),
+        _ if config.names_cluster => config.cluster.name.clone(),
+        _ => String::new(),
+    };
+    let (client_address, peer_address) = addresses.advertised(&config.node);
+    RegisterRequest {
+        cluster,
+        node_id: if has_joined { identity.node.get() } else { config.node.id.get() },
+        client_address,
+        peer_address,
+        store_id: identity.store_id,
+        zone: config.node.zone.clone(),
+        level,
+    }
+}
+
+/// Asks to join. That also registers the node's feature level, which must not end a held upgrade. So a node that holds
+/// one offers the level of its saved map first, and a higher one only if the cluster refuses that as outdated.
+async fn ask_with_lowest_level(
+    env: &Arc<dyn Env>,
+    storage: &Storage,
+    config: &Settings,
+    node: &RegisterRequest,
+    has_joined: bool,
+    invited: Option<&Invited>,
+    tls: &NodeTls,
+) -> Result<JoinResponse, JoinError> {
+    let saved = storage.load_cluster_map().await?.and_then(|map| ClusterMap::decode(&map).ok());
+    let mut level = first_level(config.cluster.hold_upgrade, saved.map_or(0, |map| map.level), node.level);
+    loop {
+        let request = AdmissionRequest::new(RegisterRequest { level, ..node.clone() }, has_joined, invited);
+        match ask(env, &config.cluster.join, request, tls).await {
+            Err(JoinError::Refused { reason: Reason::NodeOutdated, .. }) if level < node.level => level += 1,
+            answer => return answer,
+        }
+    }
 }
 
 /// A request to join a cluster, with or without an invitation.

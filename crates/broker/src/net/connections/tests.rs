@@ -5,6 +5,7 @@ use rcgen::{CertificateParams, KeyPair};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
 use super::*;
+use crate::platform::limits::{LINGER_SILENCE, LINGER_TIME};
 
 const LIMITS: ConnectionLimits = ConnectionLimits { total: 3, per_address: 2, idle: None, age: None };
 
