@@ -128,6 +128,8 @@ impl RaftGroups {
             let opening = self.tasks().spawn_essential("raft_opening", async move { this.open_here(spec).await });
             match opening.await {
                 Ok(result) => result,
+                // The runtime of consensus cancels its tasks when it shuts down.
+                Err(error) if error.is_cancelled() => Err(OpenGroupError::ShutDown),
                 Err(panic) => std::panic::resume_unwind(panic.into_panic()),
             }
         })
@@ -401,5 +403,15 @@ mod tests {
         let spec = GroupSpec { group, replica: replica.id, kind, placement: vec![replica], is_new: true };
         let opened = tokio::time::timeout(std::time::Duration::from_secs(30), groups.open(spec)).await;
         assert_eq!(opened.unwrap().unwrap().id(), group);
+    }
+
+    #[tokio::test]
+    async fn opening_a_group_after_the_runtime_has_shut_down_returns_an_error() {
+        let mut cluster = Cluster::start().await;
+        let groups = cluster.nodes[&1].groups.clone();
+        cluster.kill(1);
+
+        let opened = groups.open(cluster.spec(1)).await;
+        assert!(matches!(opened, Err(OpenGroupError::ShutDown)));
     }
 }
