@@ -176,6 +176,9 @@ impl HealthRow {
             )
         });
         row.problems.splice(..0, slow.chain(differing));
+        // The report is newer than `nodes`, so it may list a node that has registered since they were checked.
+        let unchecked = report.status.nodes.iter().map(|node| node.node_id.get()).filter(|id| !is_listed(&nodes, *id));
+        row.problems.extend(unchecked.map(|id| format!("node {id} has just registered, and may not be ready yet")));
         row.certificate_problems
             .extend(report.certificate_problems.iter().map(|(id, why)| format!("node {id}: {why}")));
         let ClusterReport { feature_level, upgrade_held, .. } = report;
@@ -188,6 +191,7 @@ impl HealthRow {
         if !view.metadata_leader.is_some_and(|leader| ready(leader.get())) {
             problems.push("the metadata group has no ready leader: topics can't be created or changed".to_owned());
         }
+        problems.extend(unregistered_voters(nodes, conditions));
 
         let is_down = |id: u64| {
             nodes.iter().any(|node| node.node_id == id && matches!(node.status, HealthStatus::Unreachable(_)))
@@ -261,6 +265,18 @@ pub(super) async fn check_bootstrapped(client: &Client, view: &ClusterView) -> R
         client.topics().list().await?;
     }
     Ok(())
+}
+
+fn is_listed(nodes: &[NodeHealth], id: u64) -> bool {
+    nodes.iter().any(|node| node.node_id == id)
+}
+
+/// Describes the voters of the metadata group that aren't among the nodes. Right after a cluster's first start, a
+/// majority of the voters may be ready before the others have registered.
+fn unregistered_voters(nodes: &[NodeHealth], conditions: &[PartitionCondition]) -> Vec<String> {
+    let voters = conditions.iter().filter(|it| it.topic.is_none()).flat_map(|it| &it.replicas);
+    let unregistered = voters.filter(|voter| !is_listed(nodes, voter.get()));
+    unregistered.map(|voter| format!("node {} is a voter, but hasn't registered yet", voter.get())).collect()
 }
 
 fn node_problem(node: &NodeHealth) -> Option<String> {
@@ -381,6 +397,17 @@ mod tests {
         let row = HealthRow::of(&view(Some(2)), &health(HealthStatus::Ready), &[]);
         assert!(row.healthy, "{:?}", row.problems);
         assert_eq!(row.text(), ["healthy: 2 of 2 nodes ready"]);
+    }
+
+    #[test]
+    fn a_cluster_is_unhealthy_until_all_voters_have_registered() {
+        let replicas = [1, 2, 3].map(NodeId::new).to_vec();
+        let leader = Some(NodeId::new(1));
+        let lagging = vec![NodeId::new(3)];
+        let metadata = PartitionCondition { replicas, leader, lagging, ..PartitionCondition::default() };
+
+        let row = HealthRow::of(&view(Some(2)), &health(HealthStatus::Ready), &[metadata]);
+        assert_eq!(row.text(), ["unhealthy: 2 of 2 nodes ready", "  node 3 is a voter, but hasn't registered yet"]);
     }
 
     #[test]

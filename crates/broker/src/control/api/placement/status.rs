@@ -26,7 +26,9 @@ impl Session {
         let answers: NodeAnswers = answers.into_iter().collect();
         let survey = Survey::new(cluster, &map, &answers);
 
-        let placed = map.groups().filter(|state| !state.replicas.is_empty());
+        let metadata = metadata_placement(&map, cluster.map.metadata_replicas());
+        let partitions = map.groups().filter(|state| state.group != GroupId::METADATA);
+        let placed = std::iter::once(&metadata).chain(partitions).filter(|state| !state.replicas.is_empty());
         let conditions = placed.filter_map(|state| survey.condition(state)).collect();
         v1::GetStatusResponse {
             cluster: cluster.config.name.clone(),
@@ -41,6 +43,16 @@ impl Session {
             partitions: u32::try_from(map.groups().count().saturating_sub(1)).unwrap_or(u32::MAX),
             conditions,
         }
+    }
+}
+
+/// The replicas of the metadata group. A map lists them only once all initial voters have registered. Until then the
+/// `initial_voters` stand in, so that a voter that hasn't registered is reported as an incomplete replica.
+fn metadata_placement(map: &ClusterMap, initial_voters: Vec<Replica>) -> PartitionState {
+    if map.metadata.replicas.is_empty() {
+        PartitionState { group: GroupId::METADATA, replicas: initial_voters, moving: None, moves: 0 }
+    } else {
+        map.metadata.clone()
     }
 }
 
@@ -143,5 +155,21 @@ impl<'a> Survey<'a> {
                 turned_back: moving.turned_back,
             }),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_initial_voters_are_the_metadata_replicas_until_the_map_lists_them() {
+        let replica = |node: NodeId| Replica { id: ReplicaId::of_metadata_voter(node), node };
+        let initial_voters = [1, 2, 3].map(NodeId::new).map(replica);
+        let mut map = ClusterMap::default();
+        assert_eq!(metadata_placement(&map, initial_voters.to_vec()).replicas, initial_voters);
+
+        map.metadata.replicas = vec![replica(NodeId::new(4))];
+        assert_eq!(metadata_placement(&map, initial_voters.to_vec()), map.metadata);
     }
 }
