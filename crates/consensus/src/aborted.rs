@@ -1,7 +1,7 @@
 //! A replica's index of aborted offsets: in memory for readers, and in storage for the next start.
 //!
-//! A snapshot needs none of it. The replica that installs one reads only the log after it, where copies have no aborted
-//! records.
+//! A Raft snapshot doesn't include the index. A replica that installs one reads only the log after it, and the records
+//! that a rewrite has copied there include no aborted ones.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,7 +10,8 @@ use quorate_model::Offset;
 use quorate_model::partition::kafka_transactions::{Aborted, AbortedRange};
 use quorate_storage::{StateStore, StorageError};
 
-/// The index. It may be locked while the state machine is, and never the other way round.
+/// The offsets of aborted Kafka transactions. To avoid deadlocks, this may be locked while the state machine is locked,
+/// but never the other way round.
 #[derive(Default)]
 pub(crate) struct AbortedIndex {
     aborted: Mutex<Aborted>,
@@ -41,12 +42,13 @@ impl AbortedIndex {
         *self.aborted.lock() = Aborted::default();
     }
 
-    /// Follows the log start. Returns whether rows can be deleted.
+    /// Forgets the ranges before the log start. Returns whether stored ranges can now be deleted.
     pub(crate) fn trim_to(&self, log_start: Offset) -> bool {
         self.get().is_some_and(|mut aborted| aborted.trim_to(log_start))
     }
 
-    /// Follows a rewrite. Returns whether rows can be deleted.
+    /// Forgets the ranges before `end`, whose records a rewrite or the tier has dropped. Returns whether stored ranges
+    /// can now be deleted.
     pub(crate) fn forget_before(&self, end: Offset) -> bool {
         self.get().is_some_and(|mut aborted| aborted.forget_before(end))
     }

@@ -33,7 +33,7 @@ pub struct Admission {
     limits: AdmissionLimits,
 }
 
-/// One command's share of the budgets, released on drop.
+/// One command's part of the budgets, which is released on drop.
 pub struct Permit {
     _bytes: OwnedSemaphorePermit,
     _request: OwnedSemaphorePermit,

@@ -68,8 +68,11 @@ pub(crate) struct StateMachine {
     /// The newest snapshot built or installed, which is sent to followers behind the log start. Its data is in the
     /// store.
     snapshot: Option<SnapshotMeta>,
+    /// The snapshot from which this replica's log continues.
     floor: Floor,
+    /// The rewrites whose index rows are stored.
     generations: Generations,
+    /// The counts of the offsets whose records a rewrite has removed.
     absent: Absent,
 }
 
@@ -104,6 +107,7 @@ impl StateMachine {
             generations: Generations::default(),
             absent: Absent::default(),
         };
+
         if let Some(checkpoint) = this.store.load_checkpoint().await.map_err(storage_io)? {
             let meta = meta_of(&checkpoint)?;
             this.restore(&meta, &checkpoint.machine)?;
@@ -113,11 +117,13 @@ impl StateMachine {
         if let Some(purged) = this.log.bounds().purged {
             this.load_snapshot(purged.index).await?;
         }
+
         if this.machine().as_partition().is_some_and(|partition| partition.may_have_aborted()) {
             this.published.aborted.load(&this.store).await.map_err(storage_io)?;
         }
         Box::pin(this.load_blocks()).await?;
         this.trim_indexes();
+
         this.trimmed.send_replace(this.trimmed_index());
         this.publish_log_segments();
         this.publish(true);
@@ -140,7 +146,8 @@ impl StateMachine {
 
     /// Makes this the snapshot that followers receive, and allows purging the log up to it.
     fn adopt_snapshot(&mut self, meta: SnapshotMeta) {
-        // The offset index has no rows for the copies of a rewrite, or for the tier.
+        // A purge also deletes the offset index before this offset. Records that a rewrite has copied, or that are in
+        // the tier, aren't found through that index, so it is needed only after them.
         let log_start = self.machine().as_partition().map(|it| it.local_start().max(it.rewrites().finished.end));
         let log_start = log_start.map(|log_start| log_start.max(self.floor.offset));
         self.purge_limit.set(index_of(&meta).map(|index| PurgePoint { index, log_start }));
@@ -238,7 +245,7 @@ impl StateMachine {
 
         self.collect_blocks_and_keep_checkpoints(changes, segments, before.as_ref());
         if reply == Some(Reply::CleanedUp(true)) {
-            // The checkpoint that this may save needs the offset index up to here.
+            // The next steps may save a checkpoint, and the offset index must be stored up to this entry before that.
             self.store.put_index_blocks(std::mem::take(segments));
             self.follow_tier();
             self.follow_rewrite();
@@ -278,7 +285,8 @@ impl StateMachine {
         }
     }
 
-    /// Whether the entry may finish a rewrite of a keyed topic. Lookups then search the copies' rows in the database.
+    /// Whether the entry may finish a rewrite of a keyed topic. Lookups by key then search the database for the rows of
+    /// the copied records, so those rows must be written before the entry is applied.
     fn needs_written_rows(&self, entry: &Entry) -> bool {
         let is_copied = |it: &PartitionMachine| it.rewrites().running.as_ref().is_some_and(|it| it.cursor == it.end);
         matches!(&entry.payload, EntryPayload::Normal(Command(bytes)) if PartitionCommand::is_cleanup(bytes))
@@ -297,6 +305,7 @@ impl StateMachine {
         )))
     }
 
+    /// Enqueues the index rows that an entry has changed.
     fn write_rows(&self, machine: &Machine, changes: &[Change]) {
         for change in changes {
             match change {
@@ -359,11 +368,13 @@ impl RaftStateMachine<Types> for StateMachine {
                 }
                 replies.extend(responder.map(|responder| (responder, reply)));
             }
+
             if !segments.is_empty() {
                 self.store.put_index_blocks(segments);
             }
             self.follow_log_start();
             self.trim_indexes();
+
             // Publish progress before replying, so that an acknowledged record is already readable here.
             self.publish(true);
             for (responder, reply) in replies {
@@ -396,7 +407,7 @@ impl RaftStateMachine<Types> for StateMachine {
             return Some(self.get_snapshot_builder().await);
         }
         let trimmed = self.trimmed_index().filter(|index| self.snapshot.as_ref().and_then(index_of) < Some(*index))?;
-        // Debug builds only: after an install, both numbers come from a peer.
+        // This is asserted only in debug builds, because after a snapshot was installed, both numbers come from a peer.
         debug_assert!(
             self.saved_index >= Some(trimmed) || is_planted(Bug::PurgeBeforeCheckpoint),
             "a purge to {trimmed} would pass the checkpoint at {:?}",

@@ -50,8 +50,9 @@ pub(crate) struct Cluster {
     pub(crate) network: TestNetwork,
     detection: DetectionSettings,
     kind: MachineKind,
-    /// Whether nodes that start accept older data, and for which voters their first elections don't wait.
+    /// Whether the nodes that start from now on accept a disk that is an older copy.
     pub(crate) accepts_older: bool,
+    /// If set, nodes start as restored ones, whose first elections wait for all voters except those on these nodes.
     pub(crate) restored_without: Option<BTreeSet<NodeId>>,
     pub(crate) disks: BTreeMap<u64, SimDisk>,
     pub(crate) nodes: BTreeMap<u64, Node>,

@@ -38,10 +38,10 @@ pub struct ClusterTime {
 
 #[derive(Default)]
 struct Clocks {
-    /// The other nodes of the cluster; `None`: not known yet.
+    /// The other nodes of the cluster, or `None` while they aren't known yet.
     nodes: Option<BTreeSet<u64>>,
     /// The last readings from each node.
-    heard: BTreeMap<u64, Heard>,
+    heard: BTreeMap<u64, PeerClock>,
     /// The last time on which a majority of the clocks agreed.
     agreed: Option<Reading>,
     /// Whether this node is overriding its own clock.
@@ -50,7 +50,8 @@ struct Clocks {
     is_in_doubt: bool,
 }
 
-struct Heard {
+/// The clock readings in another node's last heartbeat.
+struct PeerClock {
     at: Instant,
     /// The node's own clock. `None` if its version doesn't report it.
     clock: Option<Reading>,
@@ -81,6 +82,8 @@ impl ClusterTime {
 }
 
 impl Clocks {
+    /// Returns the time that this node should use: that of a majority of the clocks, or else of the clock that best
+    /// continues the last agreed time, or else its own.
     fn time_ms(&mut self, now: Instant, own_ms: u64) -> u64 {
         let Some(nodes) = &self.nodes else {
             self.is_in_doubt = true;
@@ -201,7 +204,7 @@ impl Env for ClusterTime {
     fn record_peer_clock(&self, node: u64, clock_ms: u64, agreed_ms: u64) {
         let at = Instant::now();
         let reading = |ms| (ms > 0).then_some(Reading { at, ms });
-        self.clocks.lock().heard.insert(node, Heard { at, clock: reading(clock_ms), agreed: reading(agreed_ms) });
+        self.clocks.lock().heard.insert(node, PeerClock { at, clock: reading(clock_ms), agreed: reading(agreed_ms) });
     }
 
     fn set_other_nodes(&self, nodes: &BTreeSet<u64>) {
@@ -241,8 +244,8 @@ mod tests {
         Readings { own_ms, others: others.iter().copied(), nodes, tolerance_ms: TOLERANCE_MS }
     }
 
-    fn heard(at: Instant, ms: u64, agreed: Option<u64>) -> Heard {
-        Heard { at, clock: Some(Reading { at, ms }), agreed: agreed.map(|ms| Reading { at, ms }) }
+    fn heard(at: Instant, ms: u64, agreed: Option<u64>) -> PeerClock {
+        PeerClock { at, clock: Some(Reading { at, ms }), agreed: agreed.map(|ms| Reading { at, ms }) }
     }
 
     fn clocks_of(nodes: u64) -> (Clocks, Instant) {
@@ -316,7 +319,7 @@ mod tests {
     #[test]
     fn nodes_that_report_no_clock_do_not_count_towards_the_majority() {
         let (mut clocks, began) = clocks_of(3);
-        clocks.heard.extend([2, 3].map(|node| (node, Heard { at: began, clock: None, agreed: None })));
+        clocks.heard.extend([2, 3].map(|node| (node, PeerClock { at: began, clock: None, agreed: None })));
         assert_eq!((clocks.time_ms(began, HOUR), clocks.is_in_doubt), (HOUR, false));
     }
 }

@@ -187,7 +187,7 @@ pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     }
 }
 
-/// Whether an entry holds messages of a partition.
+/// Whether an entry holds messages of a partition: newly published ones, or a large block that a rewrite has copied.
 pub(crate) fn is_append(entry: &wire::Entry) -> bool {
     let kind = u8::try_from(entry.kind).ok().and_then(EntryKind::from_byte);
     // The other steps of a rewrite are small, and may free space.

@@ -66,7 +66,7 @@ impl RaftGroups {
     }
 }
 
-/// Stores the result of a comparison, and begins the rebuild if a majority has another entry.
+/// Stores the result of a comparison. If a majority has another entry than this replica, begins this replica's rebuild.
 fn record(
     groups: &RaftGroups,
     group: RaftGroup,
@@ -78,7 +78,7 @@ fn record(
     }
     let Some(expected) = majority_digest else { return };
     groups.tasks().spawn("raft_divergence", async move {
-        // The result may be from before an earlier rebuild.
+        // Compare the entry again, because the replica may have been rebuilt since the result was computed.
         let own = running.log.read(index..index + 1, 1).await.unwrap_or_default();
         if own.first().is_some_and(|own| digest(own) != expected) {
             // If the transfer fails, the followers notice that their leader has stopped.
@@ -115,7 +115,8 @@ impl<'a> Step<'a> {
         Some(self.comparison)
     }
 
-    /// Asks the voters that have answered every step so far.
+    /// Sends a request to the voters that have answered every step so far. A voter whose reply `pick` doesn't accept is
+    /// recorded as unchecked.
     async fn ask_all<T>(&mut self, request: Body, pick: impl Fn(Body) -> Option<T>) -> Vec<(Replica, T)> {
         let mut asked = self.voters.clone();
         asked.retain(|voter| !self.comparison.unchecked_node_ids.contains(&voter.node.get()));
@@ -131,6 +132,7 @@ impl<'a> Step<'a> {
         answers
     }
 
+    /// Compares the digests of the next entries, and finishes the comparison at the first one that differs.
     async fn compare_logs(&mut self) {
         let Comparison { next_index: start_index, end_index, .. } = self.comparison;
         let request = Body::DigestLog(wire::DigestLog { start_index, end_index });
@@ -158,8 +160,8 @@ impl<'a> Step<'a> {
         }
     }
 
-    /// The replicas keep applying entries, so each reports its state at another index. A copy of this replica's state
-    /// is advanced to each of those.
+    /// Compares the digests of the replicas' states. The replicas keep applying entries, so each reports its state at
+    /// another log index. A copy of this replica's state is advanced to each of those indexes, and compared there.
     async fn compare_states(&mut self) -> Option<()> {
         let mut own = StateCopy::after(self.group, 0).await?;
         let request = Body::DigestState(wire::DigestState { index: own.applied_index() });
@@ -187,7 +189,8 @@ impl<'a> Step<'a> {
         Some(())
     }
 
-    /// Tells the differing replicas, or all of them if a complete comparison has found none.
+    /// Ends the comparison, and sends the result to the differing replicas. If all replicas were checked and none
+    /// differs, all get the result, which clears an earlier finding.
     async fn finish(&mut self, differing: Vec<Replica>, majority_digest: Option<u64>) {
         let comparison = &mut self.comparison;
         let group = self.group.id();

@@ -76,7 +76,8 @@ async fn stores(storage: &Storage) -> (LogStore, SuiteMachine) {
     (LogStore::new(log.clone(), store, purge_limit, tasks), SuiteMachine(machine, log))
 }
 
-/// Holds the databases. One that is only dropped may still be closing when the process exits, which aborts it.
+/// Keeps the databases, so that the test can close them. A database that is only dropped may still be closing when the
+/// process exits, which aborts the process.
 #[derive(Clone, Default)]
 struct OnRocks(Arc<tokio::sync::Mutex<Vec<(Storage, tempfile::TempDir)>>>);
 

@@ -153,7 +153,7 @@ impl Default for ChannelSettings {
 }
 
 /// How long HTTP/2 remembers a cancelled call. A late response to it is then ignored instead of failing the connection.
-/// HTTP/2 measures this with the system clock, so it must also outlast a simulated run.
+/// HTTP/2 measures this with the system clock, so it must also be longer than the real duration of a simulated run.
 const RESET_MEMORY: Duration = Duration::from_secs(60);
 const RESET_MEMORY_STREAMS: usize = 1024;
 

@@ -22,7 +22,8 @@ async fn publish(cluster: &Cluster, text: &str) {
     }
 }
 
-/// Restarts nodes 1 and 2 on snapshots that lack the message `newer`, and `terms` terms. Node 3 has it, and is down.
+/// Restarts nodes 1 and 2 on snapshots of their disks, which lack the last `terms` terms and the message `newer`. Node
+/// 3 has that message, and stays down. `without` names the nodes for which the first election doesn't wait.
 async fn restored(terms: usize, without: Option<BTreeSet<NodeId>>) -> Cluster {
     let mut cluster = Cluster::start().await;
     publish(&cluster, "older").await;
@@ -55,7 +56,8 @@ async fn compare(cluster: &Cluster, by: u64) -> Comparison {
     timeout(TEST_TIMEOUT, compared).await.expect("the replicas can't be compared")
 }
 
-/// Waits until node 3 is rebuilt with the messages `expected`, and checks that its copy has the message `kept`.
+/// Waits until node 3 is rebuilt with the messages `expected`, and checks that the diverged copy of its old log has the
+/// message `kept`.
 async fn assert_rebuilt(cluster: &Cluster, expected: &[&str], kept: &str) {
     let group = cluster.group(3);
     let storage = cluster.storage_of(3);
@@ -72,7 +74,7 @@ async fn assert_rebuilt(cluster: &Cluster, expected: &[&str], kept: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_newest_snapshot_wins_although_its_node_starts_last() {
+async fn the_first_election_after_a_restore_waits_for_the_node_with_the_newest_data() {
     let mut cluster = restored(0, Some(BTreeSet::new())).await;
     eventually("a connection", async || cluster.nodes[&1].groups.reachable(NodeId::new(2))).await;
     let last = cluster.group(1).running().log.bounds().last;
@@ -89,7 +91,7 @@ async fn the_newest_snapshot_wins_although_its_node_starts_last() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waived_node_that_returns_with_later_terms_is_rebuilt() {
+async fn a_node_that_a_restore_did_not_wait_for_is_rebuilt_when_it_returns_with_later_terms() {
     let mut cluster = restored(5, Some([NodeId::new(3)].into())).await;
     publish(&cluster, "afterwards").await;
     cluster.start_node(3, 103).await;
@@ -128,7 +130,7 @@ async fn a_follower_does_not_continue_after_an_entry_with_the_same_id_and_other_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_comparison_finds_an_old_fork_also_if_its_replica_leads() {
+async fn a_comparison_finds_a_differing_old_entry_on_the_leader_and_rebuilds_it() {
     let mut cluster = Cluster::start().await;
     for text in ["first", "second", "third", "fourth"] {
         publish(&cluster, text).await;
@@ -160,7 +162,7 @@ async fn a_differing_state_is_reported_until_a_comparison_finds_it_equal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replicas_are_equal_while_they_apply_entries() {
+async fn comparisons_find_no_difference_while_messages_are_published() {
     let cluster = Cluster::start().await;
     let leader = cluster.leader().await;
     let publishing = async {
@@ -191,7 +193,7 @@ async fn an_emptied_follower_of_an_idle_group_is_rebuilt() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_with_an_old_fork_does_not_empty_a_follower_that_has_the_majoritys_entry() {
+async fn a_leader_with_a_differing_old_entry_is_rebuilt_instead_of_the_follower_that_agrees_with_the_majority() {
     let mut cluster = Cluster::start().await;
     publish(&cluster, "first").await;
     cluster.kill(2);

@@ -68,7 +68,7 @@ struct Inner {
     running: RwLock<Arc<Running>>,
     published: Arc<Published>,
     leadership: watch::Sender<Leadership>,
-    /// The last term whose leader is permanently gone.
+    /// The last term whose leader's replica was removed. This replica doesn't follow that leader again.
     abandoned_term: AtomicU64,
     /// The last term whose leader is presumed lost, for example because it asked for votes. Cleared by its next append.
     doubted_term: AtomicU64,
@@ -76,7 +76,8 @@ struct Inner {
     applied_samples: Mutex<[u64; 2]>,
     /// The end of the committed log at an earlier step of a membership change, and the time of that step.
     earlier_end: Mutex<Option<(Instant, u64)>>,
-    /// The term and the sender of the newest leader's appends. Locked while the leadership is published.
+    /// The highest term in which an append has arrived, and the replica that sent it. The lock is also held while the
+    /// leadership is published, so that concurrent updates stay in order.
     newest_leader: Mutex<(u64, u64)>,
     voting: voting::Voting,
     peers: Peers,
@@ -91,13 +92,14 @@ pub(crate) struct Running {
     pub(crate) log: RaftLog,
     pub(crate) failed_read: FailedRead,
     pub(crate) verification: Arc<watch::Sender<Verification>>,
-    /// The entry that a candidate must have to get this replica's vote, because the replica was emptied.
+    /// Set if this replica was emptied to be rebuilt. It then votes only for candidates that have this entry, because
+    /// it has forgotten the entries that it once confirmed.
     pub(crate) required_entry: Option<EntryId>,
     /// Set once the replica is found to have diverged; see [`RaftGroup::stop_diverged`].
     pub(crate) diverged: OnceLock<Option<EntryId>>,
     /// Whether the last comparison found that the replica differs from the others.
     pub(crate) differs: AtomicBool,
-    /// The last term whose leader was checked against the committed log.
+    /// The last term in which the leader's entries were checked against this replica's committed log.
     pub(crate) checked_term: AtomicU64,
 }
 
@@ -188,13 +190,13 @@ impl RaftGroup {
         Self { inner: Arc::new(inner) }
     }
 
-    /// The group.
+    /// The id of the Raft group.
     #[must_use]
     pub fn id(&self) -> GroupId {
         self.inner.id
     }
 
-    /// This node's replica of it.
+    /// The id of this node's replica.
     #[must_use]
     pub fn replica(&self) -> ReplicaId {
         self.inner.replica
@@ -336,7 +338,7 @@ impl RaftGroup {
         self.inner.published.machine().as_partition().map(at)
     }
 
-    /// A view for metrics and operators.
+    /// This replica's role and log positions, for metrics and operators.
     #[must_use]
     pub fn status(&self) -> GroupStatus {
         let metrics = self.raft().metrics();

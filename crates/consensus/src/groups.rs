@@ -71,8 +71,8 @@ struct Open {
 }
 
 impl RaftGroups {
-    /// `runtime` runs consensus and its connections; keep client requests on another one, so that a burst
-    /// of them can't delay heartbeats.
+    /// Creates the node's empty set of replicas, and starts failure detection. `runtime` runs consensus and its
+    /// connections. Keep client requests on another runtime, so that a burst of them can't delay heartbeats.
     ///
     /// # Errors
     /// If openraft rejects the settings.
@@ -160,7 +160,8 @@ impl RaftGroups {
         Ok(group)
     }
 
-    /// Creates a group that wasn't opened as new, with the voters that it was opened with.
+    /// Initializes a group that wasn't opened as new, once the caller has made sure that it doesn't exist yet. `voters`
+    /// must be the placement that it was opened with.
     pub fn create(&self, group: RaftGroup, voters: Vec<quorate_model::Replica>) {
         let creating = crate::initialization::create(group, voters, self.inner.config.detection);
         self.tasks().spawn_essential("raft_initialization", creating);
@@ -204,7 +205,8 @@ impl RaftGroups {
         if let Err(error) = open.group.raft().shutdown().await {
             tracing::warn!(%group, %error, "group did not stop cleanly");
         }
-        // Tell remaining handles that this replica no longer leads. Another replica of the group may move to this node.
+        // Tell the remaining handles that this replica no longer leads. Their tasks must end, because another replica
+        // of the group may move to this node.
         open.group.end_leadership();
         open.group.running().log.close();
         if !supervisor::machine_is_gone(&open.group).await {

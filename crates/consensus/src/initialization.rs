@@ -57,7 +57,8 @@ fn initial_rank(spec: &GroupSpec) -> Option<usize> {
     spec.placement.iter().position(|member| member.id == spec.replica).filter(|_| spec.is_new)
 }
 
-/// A replica that was emptied to be rebuilt doesn't count: it must get its log from a leader.
+/// Whether the replica has voted, but has an empty log. A replica that was emptied to be rebuilt doesn't count, because
+/// it must get its log from a leader.
 fn lacks_first_entry(group: &RaftGroup) -> bool {
     let running = group.running();
     running.log.bounds().last.is_none() && running.log.vote().is_some() && !running.is_rebuilding()

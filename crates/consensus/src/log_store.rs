@@ -127,7 +127,7 @@ impl LogStore {
         }
     }
 
-    /// Whether the vote is for another replica.
+    /// Whether the stored vote is for another replica, which means that this one follows.
     fn follows(&self) -> io::Result<bool> {
         let vote = self.log.vote().map(|bytes| codec::vote_from_bytes(&bytes)).transpose()?;
         Ok(vote.is_some_and(|vote| vote.leader_id.voted_for != self.log.replica().get()))

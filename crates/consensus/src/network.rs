@@ -36,7 +36,8 @@ use quorate_proto::internal::{Envelope, Hello, Refusal, StorePosition, envelope}
 
 /// Largest message that either side accepts. Fits the largest record batch or snapshot, with its envelope.
 pub(crate) const FRAME_BYTES_MAX: usize = 96 << 20;
-/// Envelopes that may wait for a stream to become writable.
+/// The most envelopes that may wait for a stream to become writable. An *envelope* is one request or response, with its
+/// group, replica and call id.
 const OUTBOX_ENVELOPES: usize = 4096;
 /// Maximum requests in flight per replication session. The follower buffers as many.
 pub(crate) const SESSION_WINDOW: usize = 64;

@@ -41,13 +41,15 @@ pub enum Verdict {
 /// The state of a replica's verification.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Verification {
+    /// The replica must be read before it can be called intact.
     #[default]
     Due,
     Running,
+    /// The last verification found no damage, and need not be repeated before this time.
     ValidUntil(Instant),
 }
 
-/// The other replicas of one group.
+/// The other replicas of one group, as the source from which the log fetches copies of unreadable entries.
 pub(crate) struct OtherReplicas {
     pub(crate) groups: Weak<Inner>,
     pub(crate) spec: GroupSpec,

@@ -165,7 +165,7 @@ async fn verification_repairs_hidden_damage_or_reports_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn more_unreadable_entries_than_the_list_holds_are_repaired_without_a_scrub() {
+async fn unreadable_entries_beyond_the_limit_of_the_repair_list_are_repaired_without_a_scrub() {
     const DAMAGED: u64 = 1_100;
     let cluster = Cluster::start().await;
     let leader = cluster.leader().await;

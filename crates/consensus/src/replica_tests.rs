@@ -96,7 +96,7 @@ async fn a_replaced_replica_does_not_disrupt_the_group_when_it_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_moves_to_disjoint_replicas_and_back() {
+async fn a_group_moves_all_its_replicas_to_another_node_and_back() {
     let mut cluster = Cluster::start().await;
     cluster.publish_through_leader(10).await;
     cluster.join(4).await;

@@ -71,7 +71,7 @@ impl Cluster {
     }
 }
 
-/// The state of a replica, once it has applied as much as `like`.
+/// The encoded state of the replica `group`, once it has applied as many entries as the replica `like`.
 async fn state(group: &RaftGroup, like: &RaftGroup) -> Bytes {
     let applied = like.progress().borrow().applied_index;
     let mut progress = group.progress();
@@ -80,6 +80,7 @@ async fn state(group: &RaftGroup, like: &RaftGroup) -> Bytes {
     ask(group, StateMachine::machine_bytes).await
 }
 
+/// Calls `request` with the replica's state machine, between two applies.
 pub(crate) async fn ask<T: Send + 'static>(group: &RaftGroup, request: fn(&StateMachine) -> T) -> T {
     let (answer, answered) = tokio::sync::oneshot::channel();
     let raft = group.raft();
@@ -422,7 +423,7 @@ async fn a_leader_that_steps_down_completes_a_postponed_purge() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replicas_start_without_any_copy_of_their_first_entries_and_retention_ends_the_damage() {
+async fn replicas_open_if_their_first_entries_are_damaged_everywhere_and_read_again_after_a_trim() {
     let cluster = Cluster::start().await;
     let leader = cluster.leader().await;
     for numbers in [0..4, 4..8, 8..10] {
@@ -451,7 +452,7 @@ async fn replicas_start_without_any_copy_of_their_first_entries_and_retention_en
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replicas_start_without_any_copy_of_the_last_or_first_entry_of_a_term() {
+async fn replicas_open_if_the_last_or_first_entry_of_a_term_is_damaged_everywhere() {
     for after_last in 0..=1 {
         let cluster = Cluster::start().await;
         let first = cluster.leader().await;

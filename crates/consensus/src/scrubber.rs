@@ -19,7 +19,7 @@ use crate::repair_backlog;
 const SEARCH_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Lowest read rate, so that a small node finishes soon.
 const BYTES_PER_SECOND_MIN: u64 = 4 << 20;
-/// A smaller read counts as this many bytes, which limits the number of reads per second.
+/// A read counts as at least this many bytes, which limits the number of reads per second.
 const STEP_BYTES_MIN: u64 = 64 << 10;
 /// Steps between two saves of the progress.
 const STEPS_PER_SAVE: u64 = 256;
@@ -60,7 +60,8 @@ impl Scrubber {
     }
 
     async fn keep_scrubbing(&self) {
-        // Saves one disk read per replica and search.
+        // When each replica's last scrub finished. Keeping this in memory saves a disk read for each replica in each
+        // search.
         let mut finished: BTreeMap<ReplicaId, u64> = BTreeMap::new();
         let search_pause = SEARCH_PAUSE_MAX.min(self.interval / 8);
         // A new replica is due at once, so nodes that have started together must search at different times.
@@ -92,8 +93,8 @@ impl Scrubber {
         let oldest_finished = replicas.iter().map(|(finished_ms, _)| *finished_ms).find(|at| *at > 0);
         let unscrubbed_since = oldest_finished.unwrap_or(u64::MAX).min(self.started_ms);
 
-        // The oldest time among the replicas that this pass has left behind.
         let mut scrubbed = Vec::new();
+        // The earliest time of a last scrub among the replicas whose scrub fails in this pass.
         let mut oldest_ms = self.now_ms();
         for (finished_ms, group) in replicas {
             let since_ms = if finished_ms == 0 { unscrubbed_since } else { finished_ms };
@@ -136,7 +137,8 @@ impl Scrubber {
         Ok(finished_ms)
     }
 
-    /// Compares the replicas of a group, if this one is the first of those that can.
+    /// Compares the replicas of a group. So that only one node does this, it is left to the first voter that is
+    /// reachable and has no slow disk.
     async fn compare(&self, group: &RaftGroup, bytes_per_second: u64) {
         let can = |voter: &Replica| self.groups.reachable(voter.node) && !self.groups.has_slow_disk(voter.node);
         let Some(own) = group.members().into_iter().find(can).filter(|first| first.id == group.replica()) else {
@@ -152,8 +154,8 @@ impl Scrubber {
         }
     }
 
-    /// Pauses after a step, as long as the rate or the node's budget requires. The budget's pauses shrink while a
-    /// replica is overdue, and end after half an interval.
+    /// Pauses after a step, for as long as the read rate or the node's budget for background work requires. The
+    /// budget's pauses shrink while a replica is overdue, and stop once it is overdue by half an interval.
     async fn pause(&self, pacer: &Pacer, bytes: u64, bytes_per_second: u64) {
         let end = Instant::now() + Duration::from_micros(bytes.max(STEP_BYTES_MIN) * 1_000_000 / bytes_per_second);
         pacer.step(Urgency(2.0 * (self.age().div_duration_f64(self.interval) - 1.0))).await;

@@ -153,22 +153,28 @@ impl RaftGroup {
             appended_bytes: progress.appended_bytes,
             open_since_ms: progress.open_since_ms,
         };
+
         let in_offsets = self.in_offsets(retention);
         let due = match retained.due(&in_offsets, now_ms) {
-            // A mirrored or restored partition may keep more.
+            // Ask the state machine before a trim. In a mirrored or restored partition, gaps don't count towards the
+            // limits, so it may keep more.
             Some(PartitionCommand::TrimTo { .. }) => self.look(|machine| machine.retention_due(&in_offsets, now_ms))?,
             due => due,
         };
         let due = due.or_else(|| retained.closing_due(retention, now_ms));
+
+        // A client may have removed messages whose log segments are still stored.
         let has_removed = progress.log_start > progress.stored_start;
         let due = due.or_else(|| retained.due_for_removed(has_removed.then_some(progress.log_start)?));
-        // Readers can't have read the records that follow an open Kafka transaction.
+
+        // A trim must not pass an open Kafka transaction, because readers can't have read the records after it yet.
         let due = match due {
             Some(PartitionCommand::TrimTo { offset }) if offset > progress.stable => {
                 retained.due_for_deleted(progress.stable).or_else(|| retained.closing_due(retention, now_ms))
             }
             due => due,
         };
+
         due.or_else(|| {
             // Deleted messages normally stay until retention removes them, so that their offsets remain valid.
             if progress.deleted == 0 || !self.has_voter_with_low_disk() {

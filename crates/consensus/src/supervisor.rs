@@ -27,7 +27,8 @@ const GONE_POLL: Duration = Duration::from_millis(5);
 /// Timeout for the old state machine to be dropped. It only has to finish its current apply.
 const GONE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs as long as the replica. Its rare steps are boxed, because their futures would take 15 KiB of every replica.
+/// Supervises a replica until it is closed. The rare steps are boxed, because their futures would otherwise add 15 KiB
+/// to the memory of every replica.
 pub(crate) async fn run(groups: RaftGroups, group: RaftGroup, spec: GroupSpec, mut closing: watch::Receiver<bool>) {
     let mut delay = REBUILD_DELAY_MIN;
     loop {
@@ -36,6 +37,7 @@ pub(crate) async fn run(groups: RaftGroups, group: RaftGroup, spec: GroupSpec, m
         if *closing.borrow() {
             return;
         }
+
         match group.stop_reason() {
             _ if group.running().diverged.get().is_some() => {}
             Some(Fatal::StorageError(error)) if group.running().failed_read.get().is_some() => {
@@ -50,6 +52,7 @@ pub(crate) async fn run(groups: RaftGroups, group: RaftGroup, spec: GroupSpec, m
             Some(Fatal::Stopped) => tracing::warn!(group = %group.id(), "group was stopped, restarting it from disk"),
             reason => tracing::error!(group = %group.id(), ?reason, "group died, rebuilding it from disk"),
         }
+
         // Reset the back-off if the group ran long enough not to be in a crash loop.
         delay = if started.elapsed() > REBUILD_DELAY_MAX { REBUILD_DELAY_MIN } else { delay };
         tokio::select! {
@@ -57,6 +60,7 @@ pub(crate) async fn run(groups: RaftGroups, group: RaftGroup, spec: GroupSpec, m
             _ = closing.changed() => return,
         }
         delay = (delay * 2).min(REBUILD_DELAY_MAX);
+
         if let Err(error) = Box::pin(rebuild(&groups, &group, &spec, &mut closing)).await {
             tracing::error!(group = %group.id(), %error, "group could not be rebuilt");
             if error.is_damage() && groups.storage().unreadable_entries().contains_key(&spec.replica) {
@@ -97,6 +101,7 @@ async fn follow_leadership(group: &RaftGroup, closing: &mut watch::Receiver<bool
     group.refresh_leadership();
 }
 
+/// Replaces the replica's stopped Raft instance by a new one from disk. A replica that has diverged is emptied first.
 async fn rebuild(
     groups: &RaftGroups,
     group: &RaftGroup,
@@ -113,23 +118,27 @@ async fn rebuild(
         let reason = "the state machine of the dead incarnation does not stop".to_owned();
         return Err(OpenGroupError::State { group: spec.group, reason });
     }
+
     initialization::add_first_entry(group, spec);
     group.running().log.close();
     // Flush the old instance's queued writes before the new one reads.
     let written = groups.storage().commit(Vec::new()).await;
     let failed = |source| OpenGroupError::Storage { group: spec.group, source };
     written.map_err(failed)?;
+
     if let Some(required) = group.running().diverged.get() {
         begin_diverged_copy(groups, group, *required).await.map_err(failed)?;
         tokio::select! {
             moved = groups.storage().complete_diverged_copy(spec.replica) => moved.map_err(failed)?,
-            // The next start continues.
+            // The node's next start finishes moving the rows.
             _ = closing.changed() => return Ok(()),
         }
     }
+
     let running = groups.start(spec, group.published()).await?;
     let is_emptied = running.is_rebuilding();
     group.replace_running(running);
+    // The leader may be backing off from this replica, so it is told that the replica has opened again.
     if is_emptied {
         groups.peers().detector().group_opened(spec.group, &groups.peers().nodes());
     }

@@ -60,7 +60,8 @@ impl Tasks {
         self.start(&self.shared.runtime, name, OnPanic::StopNode, work)
     }
 
-    /// The handle still shows a panic as its error. The wrapper is no `async` block, which would hold `work` twice.
+    /// Spawns `work`, and reports its panic. The returned handle still shows the panic as its error. The wrapper uses
+    /// combinators, because an `async` block would take the memory of `work` twice.
     #[allow(clippy::disallowed_methods, reason = "the only spawn of this crate")]
     fn start<T: Send + 'static>(
         &self,
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_panic_is_observed_and_only_that_of_an_essential_task_stops_the_node() {
+    async fn every_panic_is_reported_but_only_a_panic_in_an_essential_task_stops_the_node() {
         let cluster = Cluster::start().await;
         let groups = &cluster.nodes[&1].groups;
         let panics = Arc::new(Mutex::new(Vec::new()));

@@ -55,6 +55,7 @@ impl StateMachine {
         }
     }
 
+    /// Publishes the progress to its watchers. The metadata group also publishes its cluster map, if `map_changed`.
     pub(super) fn publish(&self, map_changed: bool) {
         let applied_index = self.last_applied.as_ref().map(|id| id.index);
         match &*self.machine() {
@@ -64,6 +65,7 @@ impl StateMachine {
                 let floor = self.floor(partition);
                 let aborted = self.published.aborted.get().map_or(0, |aborted| aborted.count());
                 let removed = partition.first_offset().get() - partition.log_start().get();
+
                 self.published.progress.send_replace(Progress {
                     applied_index,
                     log_start: partition.first_offset().max(floor),

@@ -1,8 +1,9 @@
 //! Keeps a replica's indexes in step with retention, rewrites and the tier.
 //!
-//! A snapshot usually starts the readable log. That of a rewrite doesn't: the records before it follow as copies. Until
-//! a replica has applied them all, it is *incomplete*, and refuses to read those offsets. A snapshot is also older
-//! than the command that has moved the records before it to the tier, so the replica is incomplete until that command.
+//! A replica that installs a snapshot can usually read all records from there on, and needs no earlier ones. There are
+//! two exceptions, in which the replica is *incomplete* for a while, and refuses to read the earlier offsets. If a
+//! rewrite has made the snapshot, the earlier records follow it in the log as copies, which must all be applied first.
+//! If the earlier records are in the tier, the command that says so also follows the snapshot.
 
 use std::io;
 
@@ -17,27 +18,29 @@ use crate::log_store::storage_io;
 /// The oldest snapshot that a replica has started from.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Floor {
+    /// The log index of the snapshot's last entry.
     pub(super) index: u64,
-    /// The end of the log at that entry.
+    /// The partition's end offset at the snapshot's last entry.
     pub(super) offset: Offset,
 }
 
-/// The rewrites for which a replica has rows.
+/// The rewrites for which a replica stores index rows. A rewrite's *generation* is the log index at which it began.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Generations {
     finished: Generation,
-    /// Whether retention or the tier has passed the copies of `finished`.
+    /// Whether retention or the tier has removed all records that the rewrite `finished` has copied.
     is_trimmed: bool,
     running: Option<u64>,
 }
 
-/// The offsets in the log whose records a rewrite has removed.
+/// Counts the offsets in the log that are *absent*, because a rewrite has removed their records.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Absent {
-    /// Those that the state machine still lists as deleted.
+    /// The absent offsets that the state machine still lists as deleted.
     pub(super) deleted: u64,
+    /// The other absent offsets.
     pub(super) undeleted: u64,
-    /// The counters and offsets on which the two depend.
+    /// The inputs from which both counts were computed. They are counted again only when these change.
     counted_at: (u64, u64, Offset, Offset, (u64, u64)),
 }
 
@@ -49,6 +52,7 @@ impl Generations {
         Self { finished, is_trimmed, running: running.map(|it| it.generation) }
     }
 
+    /// The generations whose index rows are still needed.
     fn indices(self) -> impl Iterator<Item = u64> {
         Some(self.finished.index).filter(|index| *index > 0 && !self.is_trimmed).into_iter().chain(self.running)
     }
@@ -95,7 +99,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Follows one command of the tier.
+    /// Updates the indexes after a command of the tier. If records have moved there, notes which of their offsets can't
+    /// be read, and forgets their aborted ranges.
     pub(super) fn follow_tier(&mut self) {
         let blocks = &self.published.blocks;
         let guard = self.machine();
@@ -121,14 +126,16 @@ impl StateMachine {
         }
     }
 
-    /// Forgets the aborted ranges before `end`, because no copy and no object has their records.
+    /// Forgets the aborted ranges before `end`. Neither a rewrite nor the tier copies aborted records, so they are
+    /// gone.
     fn forget_aborted(&self, end: Offset) {
         if self.published.aborted.forget_before(end) {
             self.store.trim_aborted(end);
         }
     }
 
-    /// Follows one command of a rewrite.
+    /// Updates the indexes after a command of a rewrite, and deletes the rows of rewrites that were replaced or
+    /// aborted.
     pub(super) fn follow_rewrite(&mut self) {
         let Some(now) = self.machine().as_partition().map(Generations::of).filter(|now| *now != self.generations)
         else {
@@ -140,7 +147,7 @@ impl StateMachine {
         if self.generations.indices().any(|index| !now.indices().any(|kept| kept == index))
             || now.finished != self.generations.finished
         {
-            // A restart from an earlier checkpoint would need the rows.
+            // Save a checkpoint first, because a restart from an earlier one would need the rows that are deleted next.
             self.save_checkpoint();
             self.delete_obsolete_rows(now);
         }
@@ -178,6 +185,7 @@ impl StateMachine {
         }
     }
 
+    /// Updates the counts of absent offsets, if they may have changed.
     pub(super) fn count_absent(&mut self) {
         let machine = self.published.machine();
         let (Some(machine), Some(blocks)) = (machine.as_partition(), self.published.blocks.get()) else { return };
@@ -202,7 +210,8 @@ impl StateMachine {
         self.machine().as_partition().map(|machine| machine.deleted().clone())
     }
 
-    /// Takes the offsets without records out of a deletion's count. The state machine doesn't know them.
+    /// Subtracts the absent offsets from the number of messages that a deletion reports. The state machine counts them
+    /// too, because it doesn't know which records a rewrite has removed.
     ///
     /// Only the newly deleted offsets are looked up. The change of [`Absent::deleted`] would be wrong, because that
     /// total also grows whenever a reader loads the tier's manifest.

@@ -11,10 +11,10 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::group::RaftGroup;
 
-/// Another version may encode the same state differently.
+/// The program's version. States are compared only between equal versions, because another may encode them differently.
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Limits of one read.
+/// The most entries and bytes that are read for one request.
 const READ_ENTRIES: u64 = 1_024;
 const READ_BYTES: u64 = 2 << 20;
 /// How long a replica may take to apply an entry that another has applied.
@@ -62,7 +62,7 @@ impl StateCopy {
         wait_until_applied(group, index).await?;
         let raft = group.raft();
         let group = group.clone();
-        // Between two applies, the progress and the machine belong together.
+        // This runs between two applies, so the applied index belongs to the copied state.
         let copying = raft.with_state_machine(move |_| {
             let machine = group.published().machine().clone();
             let applied = group.progress().borrow().applied_index;

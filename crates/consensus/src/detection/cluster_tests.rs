@@ -118,7 +118,7 @@ async fn slow_disks_cause_no_election() {
     let cluster = Cluster::start_with(DetectionSettings::default(), fsync).await;
     let leader = cluster.leader().await;
     let term = cluster.term(leader);
-    // Longer than the suspicion timeout. Heartbeats must not wait for the disk.
+    // Each fsync now takes longer than the suspicion timeout. Heartbeats must not wait for the disk.
     fsync_ms.store(800, Ordering::Relaxed);
     for i in 0..3 {
         cluster.publish(leader, &format!("slow {i}")).await.unwrap();
@@ -228,7 +228,7 @@ async fn a_new_group_elects_a_leader_if_its_first_candidate_fails_after_the_vote
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_that_is_created_after_its_votes_elects_a_leader() {
+async fn a_group_elects_a_leader_if_its_replicas_have_voted_before_it_is_initialized() {
     let mut cluster = Cluster::start().await;
     cluster.kill(1);
     let replica = |node| Replica { id: ReplicaId::new(80_000 + node), node: NodeId::new(node) };

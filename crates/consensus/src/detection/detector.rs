@@ -46,6 +46,7 @@ struct Shared {
     unannounced: Mutex<BTreeMap<u64, BTreeSet<GroupId>>>,
 }
 
+/// The events and reports that other tasks leave for the detector's task.
 struct Inbox {
     suspicions: Suspicions,
     /// Groups whose leader changed, or that were opened or closed.
@@ -199,8 +200,8 @@ impl FailureDetector {
             let opened = unannounced.remove(&node).unwrap_or_default();
             let opened_group_ids = opened.iter().map(|id| id.get()).collect();
             let heartbeat = Body::NodeHeartbeat(NodeHeartbeat { opened_group_ids, ..heartbeat.clone() });
-            // If the send fails, announce the groups with a later heartbeat. A dead node needs no announcement, because
-            // it restarts without back-offs.
+            // If the send fails, announce the groups with a later heartbeat. A node whose process is gone needs no
+            // announcement, because its leaders won't be backing off after its restart.
             if groups.peers().link(node, Class::Control).post(heartbeat).is_err() && !self.is_gone(node) {
                 self.shared
                     .unannounced
@@ -322,6 +323,7 @@ impl DetectorState {
             (suspicions.report(now), suspicions.down(now), changed, linked, suspicions.next_silence(now))
         };
         assert!(down.is_subset(&report.suspected), "nodes {down:?} are down, but not all are suspected");
+
         // Send a changed report at once, because the other nodes need it to declare a node down.
         if now >= self.heartbeat_at || report != self.report {
             self.check_health(now, groups, &report.suspected, &down);
@@ -333,6 +335,8 @@ impl DetectorState {
             groups.list().iter().for_each(RaftGroup::sample_applied);
             self.sampled_at = now;
         }
+
+        // Tell the election schedule about new leaders and voters.
         for id in &changed {
             match groups.get(*id) {
                 Some(group) => {
@@ -342,6 +346,7 @@ impl DetectorState {
                 None => self.elections.closed(*id),
             }
         }
+
         for node in down.difference(&self.down) {
             tracing::warn!(node, led = self.elections.led_by(*node).len(), "node is down");
             drop_leases(&self.elections.led_by(*node), groups);
@@ -349,6 +354,8 @@ impl DetectorState {
         for node in self.down.difference(&down) {
             tracing::info!(node, "node is back");
         }
+
+        // Followers that have become reachable shouldn't wait for their leaders' back-off.
         for node in linked {
             resume_replication(node, &self.elections.led_here_with(node), groups);
         }
@@ -356,6 +363,7 @@ impl DetectorState {
         for (node, group) in opened {
             resume_replication(node, &[group], groups);
         }
+
         // A node with a slow disk campaigns after all others.
         self.elections.review(now, &changed, &down, &(&report.suspected | &self.slow));
         for id in self.elections.due(now, &report.suspected, random_below) {

@@ -6,15 +6,16 @@ use std::time::Duration;
 use quorate_storage::{Completion, Storage};
 use tokio::time::Instant;
 
-/// A disk becomes slow once this has held for the given time.
+/// A disk counts as slow once its latency has been above this threshold for the threshold's time.
 const SLOW: Threshold = Threshold { latency: Duration::from_millis(500), factor: 4, time: Duration::from_secs(2) };
-/// A slow disk is well again once this hasn't held for the given time.
+/// A slow disk counts as healthy again once its latency has been below this threshold for the threshold's time.
 const STILL_SLOW: Threshold =
     Threshold { latency: Duration::from_millis(250), factor: 2, time: Duration::from_secs(3) };
 /// Minimum time between the starts of two probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A latency of at least `latency`, and at least `factor` times that of a majority of the nodes that answer.
+/// A disk is above a threshold if its latency is at least `latency`, and at least `factor` times that of a majority of
+/// the nodes that answer. The verdict changes only if that lasts for `time`.
 struct Threshold {
     latency: Duration,
     factor: u32,
@@ -30,8 +31,8 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    /// Returns the latency, and starts a probe if one is due. While any node seems slow, probes sync, so that idle
-    /// disks are measured too. Otherwise an idle node sends none.
+    /// Returns the disk's latency, and starts a probe if one is due. While any node seems slow, probes include an
+    /// fsync, so that idle disks are measured too. Otherwise a node probes only while it has writes queued.
     pub(super) fn measure(&mut self, now: Instant, storage: &Storage, others: &[Option<Duration>]) -> Duration {
         if let Some((began, duration)) = &self.newest {
             let Some(duration) = duration.get() else { return self.last_duration.max(now - *began) };
@@ -51,11 +52,11 @@ impl Probe {
     }
 }
 
-/// Whether the disk is slow. No I/O.
+/// Decides from a series of measurements whether the disk is slow. It does no I/O.
 #[derive(Default)]
 pub(super) struct DiskHealth {
     is_slow: bool,
-    /// Since when every measurement has said the opposite.
+    /// Since when every measurement has contradicted `is_slow`.
     contradicted_since: Option<Instant>,
 }
 
@@ -89,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_slow_while_it_stays_far_behind_a_majority() {
+    fn a_disk_counts_as_slow_while_its_latency_stays_far_above_that_of_most_nodes() {
         let fast = [Some(5), Some(5)];
         assert_eq!(verdicts(&[900, 900, 900, 300, 5, 5, 5, 5], fast), "..SSSSS.");
         assert_eq!(verdicts(&[900, 900, 5, 900, 900, 5], fast), "......", "short stalls");

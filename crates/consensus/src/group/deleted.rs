@@ -1,7 +1,8 @@
 //! Looks up the offsets that readers skip: deleted messages, records of aborted Kafka transactions, and those that a
 //! rewrite has removed. Takes no lock if the partition never had any.
 //!
-//! A rewrite switches the index of blocks before it drops deleted and aborted ranges, so that index is asked last.
+//! A rewrite first switches to its new index of blocks, and then forgets the deleted and aborted ranges. A lookup
+//! therefore asks that index last: in the other order, it could miss a removed offset in both.
 
 use std::ops::Range;
 
@@ -35,7 +36,8 @@ impl RaftGroup {
         self.first_readable(offset, true)
     }
 
-    /// The end of the gap that `offset` is in, or else `offset`.
+    /// If `offset` is in a range without records, because a restore has skipped it or a rewrite has removed them,
+    /// returns the end of that range. Otherwise returns `offset`.
     #[must_use]
     pub fn after_gap(&self, offset: Offset) -> Offset {
         let gap = if self.has_deleted() { self.look(|machine| machine.next_gap(offset)).flatten() } else { None };
@@ -55,13 +57,14 @@ impl RaftGroup {
         range.end.checked_since(range.start).unwrap_or_default() - absent
     }
 
-    /// Whether the partition has had blocks since the replica was opened.
+    /// Whether the partition has had an index of blocks since the replica was opened. Only a partition that was
+    /// rewritten or uses the tier has one.
     #[must_use]
     pub fn has_blocks(&self) -> bool {
         self.published().blocks.get().is_some()
     }
 
-    /// The log index of the rewrite whose copies readers get; 0: there was none.
+    /// The log index of the last finished rewrite, whose copied records readers get. It is 0 if there was no rewrite.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.published().blocks.generation()
@@ -99,7 +102,8 @@ impl RaftGroup {
         Offset::new(enough)
     }
 
-    /// Converts a limit on messages into one on offsets: it grows by the records that rewrites have removed among them.
+    /// Converts retention's limit on messages into a limit on offsets. The limit grows by the number of offsets among
+    /// the newest messages whose records a rewrite has removed.
     #[must_use]
     pub fn in_offsets(&self, retention: &Retention) -> Retention {
         let Some(limit) = retention.messages.filter(|_| self.has_blocks()) else { return *retention };

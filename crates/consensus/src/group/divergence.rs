@@ -40,14 +40,15 @@ impl RaftGroup {
     pub(crate) async fn stop_diverged(&self, running: &Running, required: Option<EntryId>, why: &str) {
         if running.diverged.set(required).is_ok() {
             tracing::error!(group = %self.id(), why, "the replica has diverged: keeping a copy, and rebuilding it");
-            // In a task, because the caller may be cancelled.
+            // The shutdown runs in a task of its own, because the caller may be cancelled.
             let raft = running.raft.clone();
             let _ = self.inner.peers.tasks().spawn("raft_divergence", async move { raft.shutdown().await }).await;
         }
     }
 
-    /// Fails, and begins the rebuild, if the request contradicts the log. Returns the index after the log's end: later
-    /// requests of the session that begin there need no check.
+    /// Checks a leader's request against this replica's log. If they contradict each other, fails and begins the
+    /// rebuild of whichever replica is wrong. Otherwise returns the index after the log's end: later requests of the
+    /// session that begin there need no check.
     pub(crate) async fn check_append(
         &self,
         running: &Running,
@@ -57,6 +58,8 @@ impl RaftGroup {
         if is_planted(Bug::ForkConfirmed) {
             return Ok(0);
         }
+
+        // First compare the ids of the entries.
         let AppendEntriesRequest { vote, prev_log_id, leader_commit, .. } = *request;
         let ids = prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
         let ids: Vec<LogId> = ids.chain(leader_commit).collect();
@@ -68,18 +71,21 @@ impl RaftGroup {
         let Some((mut why, end)) = running.raft.with_raft_state(check).await.map_err(|_| STOPPED)? else {
             return Ok(u64::MAX);
         };
+
+        // Entries with equal ids may still have different content.
         if why.is_none() {
             let known = request.entries.iter().take_while(|entry| entry.log_id.index < end);
             let known = known.map(|entry| (entry.log_id, digest(&codec::entry_to_stored(entry.clone()))));
             let digests: Vec<_> = prev_log_id.zip(prev_digest).into_iter().chain(known).collect();
             why = other_content(&running.log, &digests).await;
         }
+
         if let Some((index, why)) = why {
             let required = EntryId { term: vote.leader_id.term, index: leader_commit.map_or(0, |id| id.index) };
             let group = self.clone();
             let current = self.running();
             if std::ptr::eq(running, &raw const *current) {
-                // In a task, because the leader may give up on its request first.
+                // The decision runs in a task of its own, because the leader may give up on its request first.
                 let deciding = async move {
                     if !group.outvotes(&current.log, vote.leader_id.voted_for, index).await {
                         group.stop_diverged(&current, Some(required), &why).await;
@@ -89,6 +95,7 @@ impl RaftGroup {
             }
             return Err(STOPPED);
         }
+
         if running.diverged.get().is_some() {
             return Err(STOPPED);
         }
@@ -96,7 +103,8 @@ impl RaftGroup {
         Ok(end)
     }
 
-    /// Whether a majority has this replica's entry `index`, and the leader has another. The leader is then rebuilt.
+    /// Whether a majority of the voters has the same entry `index` as this replica, while the leader has another. If
+    /// so, the leader is told to rebuild itself.
     async fn outvotes(&self, log: &RaftLog, leader: u64, index: u64) -> bool {
         let stored = log.read(index..index + 1, 1).await.unwrap_or_default();
         let Some(own) = stored.first().map(digest) else { return false };

@@ -7,8 +7,8 @@ use quorate_model::ReplicaId;
 use super::{GroupStatus, RaftGroup};
 
 impl RaftGroup {
-    /// On the leader: the followers that are behind, each with the number of entries that it lacks. That is more than
-    /// `entries_max`, or includes an entry that was committed several seconds ago.
+    /// On the leader, returns the followers that are behind, each with the number of entries that it lacks. A follower
+    /// is behind if it lacks more than `entries_max` entries, or one that was committed several seconds ago.
     #[must_use]
     pub fn followers_behind(&self, entries_max: u64) -> BTreeMap<ReplicaId, u64> {
         let [overdue, _] = *self.inner.applied_samples.lock();
@@ -17,7 +17,7 @@ impl RaftGroup {
         lag
     }
 
-    /// The share of this replica's log that a follower has if it lacks `entries`.
+    /// The percentage of this replica's log that a follower has if it lacks `entries` entries.
     #[must_use]
     pub fn percent_copied(&self, entries: u64) -> u32 {
         let marks = self.marks();

@@ -53,11 +53,13 @@ pub enum TransferError {
 
 /// Passes state that only the leader has to its successor. Every transfer of leadership begins with it.
 pub trait BeforeTransfer: Send + Sync {
-    /// Returns within a few seconds. The result is dropped when the transfer has ended, which ends the leader's term.
+    /// Sends the leader's state to `successor`, and returns within a few seconds. The result is dropped once the
+    /// transfer has ended, and with it the leader's term.
     fn prepare(self: Arc<Self>, group: RaftGroup, successor: NodeId) -> BoxFuture<'static, PreparedTransfer>;
 }
 
-/// Waits until the leader's state has been sent to a node, which is about to be asked instead of the successor.
+/// Called if another node is about to be asked to take over instead of the first successor. Its future completes once
+/// the leader's state has been sent to that node.
 pub type PreparedTransfer = Box<dyn Fn(NodeId) -> BoxFuture<'static, ()> + Send + Sync>;
 
 impl RaftGroup {
@@ -94,6 +96,8 @@ impl RaftGroup {
         transfer.await.unwrap_or(Err(TransferError::Stopped))
     }
 
+    /// Asks `target` to take over until the leadership of `term` has ended. If the target doesn't in time, asks another
+    /// voter.
     async fn transfer_to(
         &self,
         target: ReplicaId,
@@ -106,6 +110,7 @@ impl RaftGroup {
         let begun = tokio::time::Instant::now();
         let mut asked = target;
         let mut pause = TRANSFER_REPEAT;
+
         let asking = async {
             loop {
                 // The group is about to be closed, so it doesn't matter that openraft keeps refusing writes.
@@ -129,6 +134,7 @@ impl RaftGroup {
                 pause = (pause * 2).min(TRANSFER_TARGET_TIME.saturating_sub(begun.elapsed())).max(TRANSFER_REPEAT);
             }
         };
+
         // A target that is shutting down may have passed the leadership back before this task has seen it lead.
         let elsewhere = |now: &Leadership| now.leader.is_some_and(|it| it.id != self.inner.replica || now.term > term);
         let moved = async {
@@ -139,6 +145,7 @@ impl RaftGroup {
             }
         };
         let moved = tokio::time::timeout(TRANSFER_TIMEOUT, moved).await;
+
         match moved {
             Ok(Ok(now)) if asked != target && now.leader.is_some_and(|leader| leader.id != target) => {
                 let is_late = begun.elapsed() >= TRANSFER_TARGET_TIME;
@@ -160,11 +167,12 @@ impl RaftGroup {
         }
     }
 
-    /// Handles a vote request for `term`. If the candidate is the known leader, it has lost its leadership. It may have
-    /// restarted too quickly to be detected, and may lack the entries to win again.
+    /// Handles a vote request for `term`. If the candidate is the known leader, it has lost its leadership, so this
+    /// replica stops following it. The leader may have restarted too quickly for failure detection, and may lack the
+    /// entries to win again.
     pub(crate) async fn on_vote_request(&self, candidate: ReplicaId, term: u64) {
         let now = self.leadership();
-        // A restored voter asks for the end of this log in term 0.
+        // A voter that was restored from older data uses term 0, to ask where this replica's log ends.
         if now.leader.is_some_and(|leader| leader.id == candidate) && (now.term < term || term == 0) {
             self.doubt_leader(now.term).await;
         }
@@ -324,8 +332,12 @@ impl RaftGroup {
             let server = server.borrow_watched();
             (server.current_leader, server.vote.leader_id.term, server.state, Arc::clone(&server.membership_config))
         };
+
+        // openraft shows a new leader only after a write to the disk, so the sender of the newest append may be more
+        // recent.
         let is_behind = term < newest.0 || (term == newest.0 && term != NO_TERM && leader.is_none());
         let (leader, term) = if is_behind { (Some(newest.1), newest.0) } else { (leader, term) };
+
         let voters = self.in_order(membership.membership());
         let sets = self.voter_sets_of(membership.membership());
         let old_sets = {
@@ -334,6 +346,7 @@ impl RaftGroup {
         };
         let others = self.inner.members.send_if_modified(|old| std::mem::replace(old, voters.clone()) != voters);
         let voters_changed = others || old_sets != sets;
+
         let leader = leader.and_then(|replica| {
             let id = ReplicaId::new(replica);
             Some(Replica { id, node: self.node_of(id)? })
@@ -346,6 +359,7 @@ impl RaftGroup {
         let is_lost =
             [&self.inner.abandoned_term, &self.inner.doubted_term].map(|lost| lost.load(Ordering::Acquire) == term);
         let leader = leader.filter(|_| is_self || !is_lost.contains(&true));
+
         let now = Leadership { leader, term, is_self };
         assert_eq!(is_self, leader.is_some_and(|it| it.id == self.inner.replica), "inconsistent {now:?}");
         if self.inner.leadership.send_if_modified(|old| std::mem::replace(old, now) != now) || voters_changed {

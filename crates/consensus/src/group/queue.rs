@@ -15,7 +15,7 @@ pub struct QueueLimits {
     pub bytes: Option<u64>,
     /// The most messages.
     pub messages: Option<u64>,
-    /// The settled messages that aren't freed yet. They don't count.
+    /// The messages that are settled but still stored. They don't count towards the limits.
     pub exempt: Exempt,
 }
 
@@ -26,16 +26,16 @@ pub struct Exempt {
     pub end: Offset,
     /// The size of those messages, for as long as the log starts before `end`.
     pub bytes: u64,
-    /// Set if only some of the later messages count.
+    /// Set if only some of the messages from `end` on count.
     pub counted: Option<Counted>,
 }
 
-/// The messages that counted at one moment. All that were appended since count too.
+/// The messages that counted towards the limits at one moment. All messages that were appended since then count too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counted {
-    /// Their number.
+    /// The number of those messages.
     pub messages: u64,
-    /// Their size.
+    /// The size of those messages in bytes.
     pub bytes: u64,
     /// The end of the log at that moment.
     pub log_end: Offset,
@@ -44,7 +44,8 @@ pub struct Counted {
 }
 
 impl QueueLimits {
-    /// The first limit of which the partition has used at least one part in `parts`.
+    /// Returns the first limit of which the partition has used at least `1 / parts`. So with `parts` 1 the limit is
+    /// reached, and with 2 half of it is used.
     #[must_use]
     pub fn reached(self, progress: &Progress, parts: u64) -> Option<Overload> {
         let first = self.exempt.end.max(progress.log_start);

@@ -18,11 +18,11 @@ const LANE_ROWS_PER_READ: usize = 4_096;
 /// A part of the log, as it is stored.
 #[derive(Debug)]
 pub enum Piece {
-    /// Consecutive batches; none at the end of the log.
+    /// Consecutive batches. The list is empty at the end of the log.
     Batches(Vec<StoredBatch>),
-    /// Offsets that a restore or a promotion has skipped.
+    /// Offsets that have no records, because a restore or the promotion of a mirror has skipped them.
     Gap(Range<Offset>),
-    /// Copies. The block may begin before the offset that was asked for.
+    /// A block of records that a rewrite has copied. It may begin before the offset that was asked for.
     Block(Block),
 }
 
@@ -79,8 +79,8 @@ impl RaftGroup {
         Ok(batches)
     }
 
-    /// Reads the block that covers `from`. If none does, reads batches as [`RaftGroup::read_uncommitted`] does, but
-    /// none of a block.
+    /// Reads the block of copied records that covers `from`. If there is none, returns the gap at `from`, or else the
+    /// batches that [`RaftGroup::read_uncommitted`] finds there. Those are never part of a block.
     ///
     /// # Errors
     /// As [`RaftGroup::read`].
@@ -160,20 +160,23 @@ impl RaftGroup {
         if !batches.is_empty() {
             return Ok(batches);
         }
-        // The first was checked above. A rewrite that has begun since leaves its entry readable, or purges it.
+        // The loop above has found that the first message hasn't moved. A rewrite that has begun since then either
+        // leaves its entry readable or purges it, so it isn't checked again.
         let unmoved = places.iter().enumerate().take_while(|(at, (.., offset))| *at == 0 || !self.is_moved(*offset));
         let entries: Vec<_> = unmoved.map(|(_, (index, base, _))| (*index, *base)).collect();
         Ok(self.running().records.batches_at(&entries, bytes_max).await?)
     }
 
-    /// Whether the index row of a message may name the wrong log entry or batch.
+    /// Whether a rewrite may have moved a message, so that its index row names the wrong log entry or batch. Such a
+    /// message must be found by its offset.
     #[must_use]
     pub fn is_moved(&self, offset: Offset) -> bool {
         offset < self.inner.published.progress.borrow().moved_below
     }
 
-    /// Finds a release time that gives a batch's delayed messages their present lane positions in a copy. It is derived
-    /// from the position of the earliest one. `None`: that message has no row after `at_least_ms`.
+    /// Finds the release time with which a copy of a batch gives its delayed messages the same lane positions that they
+    /// have here. The time is derived from the position of the message that is due first. Returns `None` if that
+    /// message has no index row after `at_least_ms`.
     ///
     /// # Errors
     /// If the storage can't be read.

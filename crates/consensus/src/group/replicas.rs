@@ -115,6 +115,8 @@ impl RaftGroup {
             self.inner.peers.throttle().remove(&wanted);
             return Ok(if committed { Change::Done } else { Change::UnderWay });
         }
+
+        // New replicas join as learners.
         let missing: BTreeMap<u64, Member> = target
             .iter()
             .filter(|replica| !members.contains_key(&replica.id.get()))
@@ -123,6 +125,8 @@ impl RaftGroup {
         if !missing.is_empty() {
             return self.change_membership(ChangeMembers::AddNodes(missing), true).await;
         }
+
+        // The learners catch up at a limited rate.
         let votes = |id: &u64| voters.iter().any(|config| config.contains(id));
         let is_returning = |id: &u64| returning.is_some_and(|replica| replica.id.get() == *id);
         let joining: BTreeSet<u64> = wanted.iter().copied().filter(|id| !votes(id) && !is_returning(id)).collect();
@@ -131,6 +135,8 @@ impl RaftGroup {
             self.inner.peers.throttle().add(&joining, self.status().last_log_index);
             return Ok(Change::CatchingUp { entries });
         }
+
+        // The new voters must be able to form a majority at once.
         let me = self.inner.replica.get();
         let is_ready = |id: &u64| {
             let has_log = lag.get(id).is_some_and(|entries| *entries <= CAUGHT_UP_ENTRIES);
@@ -141,6 +147,8 @@ impl RaftGroup {
             return Err(ChangeError::NoMajority);
         }
         self.inner.peers.throttle().remove(&wanted);
+
+        // A leader that is being removed passes its leadership on, and its successor continues the change.
         if !wanted.contains(&me) {
             let successors = target.iter().filter(|replica| votes(&replica.id.get()) && self.can_take_over(replica.id));
             let successor = successors.min_by_key(|replica| lag.get(&replica.id.get()).copied().unwrap_or(u64::MAX));

@@ -47,7 +47,7 @@ pub struct Progress {
     pub deleted_and_stored: u64,
     /// Offset before which the replica can't read yet, because it is still receiving the copies of a rewrite.
     pub incomplete_below: Offset,
-    /// Offset before which index rows may name the wrong log entry.
+    /// Offset before which a rewrite has moved the records, so that their index rows may name the wrong log entry.
     pub(crate) moved_below: Offset,
     /// Offset before which no key has two records.
     pub compacted_offset: Offset,
@@ -86,7 +86,7 @@ pub struct Marks {
     pub leads: bool,
     /// Index of the last entry in the log.
     pub last_index: Option<u64>,
-    /// The last entry that it knows to be committed.
+    /// The last entry that the replica knows to be committed.
     pub committed: Option<EntryId>,
     /// The last entry that it has applied.
     pub applied: Option<EntryId>,

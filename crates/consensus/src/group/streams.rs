@@ -1,4 +1,5 @@
-//! Looks up messages of a keyed partition by their ordering key.
+//! Looks up messages of a keyed partition by their ordering key. A *stream* is all messages with one key, and its
+//! *version* is the offset of its last message.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,8 +69,9 @@ impl RaftGroup {
         self.running().store.stream_order()
     }
 
-    /// Finds the last messages of about `most` streams, whose places are below `below`. They may be newer than the
-    /// scope, as in [`RaftGroup::last_event`].
+    /// Finds the last message of each of about `most` streams. `below` continues an earlier call: only streams that are
+    /// before that place in this replica's order of streams are found. The messages may be newer than the scope, as in
+    /// [`RaftGroup::last_event`].
     ///
     /// # Errors
     /// If the storage can't be read.
@@ -89,7 +91,8 @@ impl RaftGroup {
         }
     }
 
-    /// The scope in which a lookup must be repeated, because a rewrite may have deleted its rows.
+    /// If a rewrite has finished since `scope` was taken, it may have deleted the rows that a lookup needed. Then this
+    /// returns the scope in which the lookup must be repeated.
     fn renewed(&self, scope: &IndexScope) -> Result<Option<IndexScope>, ReadError> {
         self.check_complete(scope.offsets.start)?;
         if self.generation() <= scope.copies.index {

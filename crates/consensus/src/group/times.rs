@@ -37,7 +37,7 @@ impl RaftGroup {
         let Some(open) = open_index_block else { return Ok(None) };
         let mut newest = None;
         let blocks = loop {
-            // The search misses the rows of records that move meanwhile.
+            // The search misses records that a rewrite or the tier moves meanwhile, so it is repeated in that case.
             let epoch = self.published().blocks.epoch();
             let blocks = self.newest_blocks(log_start..end, &open).await;
             if epoch == self.published().blocks.epoch() {
@@ -64,6 +64,8 @@ impl RaftGroup {
         open: &IndexBlock,
     ) -> Result<Vec<(IndexBlock, Range<Offset>)>, ReadRecordsError> {
         let mut candidates = Vec::new();
+        // The greatest timestamp of a block without deleted records. Blocks with lower ones can't hold the newest
+        // record.
         let mut certain_ms = None;
         let mut next = log.start;
         while next < log.end.min(open.end_offset) {
@@ -79,6 +81,7 @@ impl RaftGroup {
             if blocks.is_empty() {
                 blocks.push(*open);
             }
+
             for block in blocks {
                 next = block.end_offset;
                 let offsets = block.base_offset.max(log.start)..block.end_offset.min(log.end);
@@ -95,6 +98,7 @@ impl RaftGroup {
                 }
             }
         }
+
         candidates.sort_by_key(|(block, _)| Reverse(block.max_timestamp_ms));
         Ok(candidates)
     }

@@ -27,17 +27,21 @@ const ELECTION_TIME: Duration = Duration::from_secs(2);
 const DISK_TIME_MAX: Duration = Duration::from_secs(3);
 /// Timeout for a voter to report the end of its log. Below the timeout of the vote that waits for it.
 const POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// An election without a waived voter skips at least this many terms, so that the voter's log never counts as newer.
+/// An election that goes ahead without a waived voter skips at least this many terms. If that voter returns, its log
+/// then never counts as newer.
 const SKIPPED_TERMS: u64 = 10_000;
 
 /// A start on restored data: each group's first election waits for all voters (ADR 0080).
 pub(crate) struct Restore {
+    /// The nodes in `cluster.waived_nodes`, for which the first elections don't wait.
     waived: BTreeSet<NodeId>,
     /// Groups above this id were created after the restore.
     pub(crate) last_group: AtomicU64,
-    /// A version of the cluster map from after the restore, and the version whose placements the groups have.
+    /// A version of the cluster map from after the restore. Partitions elect only once they are placed by it.
     pub(crate) map_version: AtomicU64,
+    /// The version of the cluster map whose placements the open groups have.
     pub(crate) placed_version: AtomicU64,
+    /// Limits how often the wait for a node is logged.
     waits: Repeats,
 }
 
@@ -51,7 +55,7 @@ impl Restore {
 /// The election state of one replica.
 pub(super) struct Voting {
     restore: Option<Arc<Restore>>,
-    /// The stored term, after a restore.
+    /// After a restore, the term that the replica had stored when it was opened.
     restored_term: AtomicU64,
     /// Whether a leader has committed an entry of its term since the replica was opened.
     pub(super) has_seen_commit: AtomicBool,
@@ -83,7 +87,7 @@ impl Voting {
 }
 
 impl RaftGroup {
-    /// Records the end of a candidate's log.
+    /// Remembers a candidate whose log has only the first entry. `last` is the last entry of the candidate's log.
     pub(crate) fn note_candidate(&self, candidate: ReplicaId, last: Option<EntryId>) {
         if last.is_some_and(|last| last.index == 0) {
             *self.inner.voting.first_candidate.lock() = Some(candidate);
@@ -200,7 +204,8 @@ impl RaftGroup {
         }
     }
 
-    /// Asks all voters whether any has a later entry than `last`.
+    /// Whether no voter has a later entry than `last`. All voters must answer, except waived ones. Also returns true if
+    /// any voter has seen a commit since the restore, because the first election is then over.
     async fn is_newest(&self, restore: &Restore, last: Option<EntryId>) -> bool {
         // An older map may lack the replica with the newest data.
         let is_placed = self.id() == GroupId::METADATA
@@ -228,6 +233,7 @@ impl RaftGroup {
         self.placement().into_iter().filter(|other| other.id != self.replica()).collect()
     }
 
+    /// Asks a voter where its log ends, with a pre-vote in term 0, which is never granted.
     async fn poll(&self, voter: Replica) -> Option<wire::VoteReply> {
         let vote = Some(codec::vote_to_wire(&Vote::new(0, self.replica().get())));
         let request = Body::PreVote(wire::Vote { vote, ..wire::Vote::default() });
@@ -236,7 +242,8 @@ impl RaftGroup {
             Ok(Body::VoteReply(reply)) => Some(reply),
             Err(LinkError::Refused { reason, .. }) => {
                 let id = ReplicaId::new(reason.strip_prefix(OTHER_REPLICA)?.split(',').next()?.trim().parse().ok()?);
-                // The voter was rebuilt. Its successor may have the newest log, but its predecessor can't win.
+                // The node holds another replica of the group. One with a higher id has replaced the voter, and may
+                // have the newest log. One with a lower id was replaced by the voter, and can't win.
                 if id > voter.id {
                     Box::pin(self.poll(Replica { id, ..voter })).await
                 } else {
@@ -268,7 +275,7 @@ impl RaftGroup {
         seen.fetch_or(has_committed, Ordering::Relaxed) || has_committed
     }
 
-    /// The reply to a vote request that openraft doesn't get.
+    /// Builds the refusal for a vote request that this crate rejects without passing it to openraft.
     pub(crate) fn vote_refusal(&self) -> wire::VoteReply {
         let running = self.running();
         let vote = running.raft.metrics().borrow_watched().vote;

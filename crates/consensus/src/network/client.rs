@@ -139,6 +139,8 @@ impl Client {
                 return Err(Unreachable::new(&error).into());
             }
         };
+
+        // Only the planted bug tracks the last entry that was sent, to report it as stored.
         let sent = is_planted(Bug::SentCountedAsStored).then(|| Arc::new(Mutex::new(None)));
         let newest = sent.clone();
         let input = input.inspect(move |request| {
@@ -146,13 +148,16 @@ impl Client {
                 *newest.lock() = Some(last.log_id);
             }
         });
+
         let window = Window::new(self.link.budget(), self.throttle.clone(), self.target);
         // Every node acts on the metadata that it has applied, so its commits are announced at once.
         let pacer = (self.group != GroupId::METADATA.get()).then(|| CommitPacer::new(self.appended.clone()));
-        // openraft holds a lock inside the input stream, so the pump must end when the response stream is dropped.
+        // The task that sends the requests must end when the response stream is dropped, because openraft holds a lock
+        // inside the input stream. Dropping `Pump` aborts it.
         let pumping = pump(input, pacer, session.requests.clone(), window.clone(), self.log.clone());
         let task = self.tasks.spawn("raft_replication", pumping);
         let pump = Pump { task, requests: session.requests.clone() };
+
         let responses = stream::unfold(Some((session, window, sent, pump)), |mut state| async move {
             let (session, window, sent, _pump) = state.as_mut()?;
             let result = match session.responses.next().await.map(|answer| answer.body) {
@@ -225,7 +230,7 @@ struct Window {
 
 #[derive(Default)]
 struct InFlight {
-    /// When each unanswered request was sent, and its share of the window.
+    /// When each unanswered request was sent, and the permits that it holds in the window.
     requests: VecDeque<(Instant, [OwnedSemaphorePermit; 3])>,
     /// Round-trip time of the last response.
     round_trip: Duration,

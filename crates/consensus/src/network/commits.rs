@@ -18,11 +18,13 @@ use crate::codec::entry_bytes;
 use crate::log_store::LastAppended;
 use crate::types::{LogId, Types};
 
-/// Limits of both delays. Between them, the delays grow with the follower's round trip, and so with the load.
+/// The shortest and the longest time for both of these delays. In between, they grow with the follower's round trip,
+/// and so with the load.
 const DELAY_MIN: Duration = Duration::from_millis(20);
 const DELAY_MAX: Duration = Duration::from_millis(500);
-/// Round trips that a session waits for more entries: enough for a publisher to serve its other partitions, and to send
-/// again. With only four, most entries of keys that are spread over many partitions need a second request.
+/// How many round trips a session waits for more entries. That is enough for a publisher to serve its other partitions,
+/// and to send again. With only four, and keys that are spread over many partitions, most entries need a second request
+/// for their commit.
 const WAIT_ROUND_TRIPS: u32 = 12;
 /// Round trips after which the next request raises the commit index at the latest.
 const RAISE_ROUND_TRIPS: u32 = 8;
@@ -33,7 +35,8 @@ const RAISE_BYTES: usize = 16 << 10;
 /// Delays the commit index for one replication session.
 pub(super) struct CommitPacer {
     appended: LastAppended,
-    /// Reused: moving a timer to a later time is cheaper than setting a new one.
+    /// The timer for `wait_for_entries`. It is reused, because moving a timer to a later time is cheaper than setting a
+    /// new one.
     timer: Pin<Box<Sleep>>,
     /// The commit index last sent to the follower, and when.
     last_sent: Option<(LogId, Instant)>,

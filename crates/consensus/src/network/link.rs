@@ -199,6 +199,7 @@ impl Link {
         }
     }
 
+    /// Opens one stream, checks the peer's identity, and passes responses to their callers until the stream ends.
     async fn run_stream(&self, class: Class, peers: &Peers, channel: Channel) -> Result<(), StreamError> {
         let (outbox, waiting) = mpsc::channel(OUTBOX_ENVELOPES);
         // The outbox is still empty, so this can't fail.
@@ -206,6 +207,7 @@ impl Link {
         let mut incoming = tokio::time::timeout(HELLO_TIMEOUT, streams::open(channel, class, waiting)).await??;
         let identity = tokio::time::timeout(HELLO_TIMEOUT, incoming.next()).await??;
         let first = identity.and_then(|frame| frame.envelopes.into_iter().next()).and_then(|envelope| envelope.body);
+
         let peer = match first {
             Some(envelope::Body::Hello(hello)) => {
                 if hello.node_id != self.shared.node {
@@ -223,6 +225,7 @@ impl Link {
             }
             _ => return Err(StreamError::NoHello),
         };
+
         let _up = UpGuard::new(self, outbox, peer);
         tracing::debug!(node = self.shared.node, ?class, "peer stream open");
         let detector = peers.detector();
@@ -230,6 +233,7 @@ impl Link {
         if class == Class::Data {
             detector.linked(self.shared.node);
         }
+
         while let Some(frame) = incoming.next().await? {
             detector.heard(self.shared.node);
             for answer in frame.envelopes {

@@ -47,6 +47,7 @@ struct Shared {
     detector: FailureDetector,
     throttle: Throttle,
     history: StoreHistory,
+    /// The cluster's feature level, as far as this node knows.
     level: AtomicU32,
     /// The cluster's id; 0 until it is known.
     cluster_id: AtomicU64,
@@ -67,6 +68,7 @@ struct State {
 
 struct KnownPeer {
     peer: Peer,
+    /// The tasks that keep the links to the peer open. They are aborted on drop.
     tasks: Vec<AbortHandle>,
 }
 
@@ -173,7 +175,8 @@ impl Peers {
     pub(crate) fn accept_hello(&self, hello: Hello) -> Result<Identity, String> {
         let seen = hello.receiver_position;
         let identity = Identity::from(hello);
-        // Only a member of the cluster can declare this node's directory an older copy.
+        // Check the identity before the position, because only a member of the cluster may declare this node's
+        // directory an older copy. That finding is itself a reason for rejection, so the check is repeated at the end.
         self.rejection_reason(&identity).map_or(Ok(()), Err)?;
         if let Some(seen) = seen {
             self.history().check(identity.node, codec::wire_to_position(seen));
@@ -255,6 +258,7 @@ impl Peers {
         if let Some(why) = self.history().older_copy().filter(|_| !is_planted(Bug::OlderCopyVotes)) {
             return Some(format!("node {} must not vote again: {why}", me.node));
         }
+
         let are_known = me.cluster_id != 0 && identity.cluster_id != 0;
         if are_known && identity.cluster == me.cluster && identity.cluster_id != me.cluster_id {
             return Some(format!(
@@ -268,12 +272,14 @@ impl Peers {
                 me.node, me.cluster, identity.node, identity.cluster
             ));
         }
+
         if identity.feature_level < self.level() {
             return Some(format!(
                 "node {} runs an older version, which doesn't know what the cluster writes since all nodes were upgraded: start it with the newer one",
                 identity.node
             ));
         }
+
         match self.shared.state.lock().known.get(&identity.node) {
             None => Some(format!("node {} is not a member of the cluster", identity.node)),
             Some(_) if is_planted(Bug::WipedDiskWelcome) => None,

@@ -24,7 +24,8 @@ pub(super) fn run_session(
 ) -> BoxStream<'static, Result<AppendResult<Types>, openraft::errors::Fatal<Types>>> {
     let running = group.running();
     let raft = running.raft.clone();
-    // The handles are dropped once the requests have passed the end of the log, after which nothing can contradict it.
+    // The group's handles are kept only to check requests. They are dropped once the requests have passed the end of
+    // the log, after which nothing can contradict it.
     let start = (requests, Some((group.clone(), running)), prev_digest);
     raft.stream_append(stream::unfold(start, |(mut requests, mut unchecked, prev_digest)| async move {
         let request = requests.recv().await?;
@@ -50,7 +51,8 @@ pub(super) async fn answer(group: &RaftGroup, request: Body) -> Body {
     group.on_vote_request(candidate, term).await;
     group.note_candidate(candidate, last);
     if vote.leadership_transfer {
-        // Also before the vote is stored: this replica then knows no leader, and would campaign.
+        // Wait for the candidate already now. While the vote is being stored, this replica knows no leader, and would
+        // campaign itself.
         group.await_candidate(candidate, term);
     }
     let interrupts = !is_vote && group.awaited_candidate().is_some_and(|awaited| awaited != candidate);
@@ -67,6 +69,7 @@ pub(super) async fn answer(group: &RaftGroup, request: Body) -> Body {
     answer
 }
 
+/// Passes a request to openraft. An error is the reason for which the request is refused.
 async fn try_answer(group: &RaftGroup, request: Body) -> Result<Body, String> {
     let running = group.running();
     let raft = running.raft.clone();
@@ -102,6 +105,7 @@ async fn try_answer(group: &RaftGroup, request: Body) -> Result<Body, String> {
             let committed =
                 AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: meta.last_log_id };
             Box::pin(group.check_append(&running, &committed, None)).await?;
+
             let snapshot = Snapshot { meta, snapshot: snapshot.data };
             let vote = running.install(vote, snapshot).await?;
             Ok(Body::SnapshotReply(wire::SnapshotReply { vote: Some(codec::vote_to_wire(&vote)) }))

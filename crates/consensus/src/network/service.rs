@@ -90,10 +90,12 @@ struct Inbound {
 }
 
 impl Inbound {
+    /// Checks the peer's `Hello`, and then serves its requests until the stream ends or the peer is no longer accepted.
     async fn run(mut self, mut incoming: Incoming) {
         let Ok(Ok(Some(first))) = tokio::time::timeout(HELLO_TIMEOUT, incoming.next()).await else { return };
         let mut envelopes = first.envelopes.into_iter();
         let Some(Body::Hello(hello)) = envelopes.next().and_then(|envelope| envelope.body) else { return };
+
         let identity = Identity::from(hello.clone());
         if let Some(reason) = self.rejection_reason(hello) {
             self.log_refusal(&identity, &reason);
@@ -105,10 +107,12 @@ impl Inbound {
             let _ = self.outbox.send(address(0, 0, 0, refusal(&reason))).await;
             return;
         }
+
         let _ = self.outbox.send(self.groups.peers().hello(identity.node)).await;
         for envelope in envelopes {
             self.serve(envelope).await;
         }
+
         while let Ok(Some(frame)) = incoming.next().await {
             // Check again for each frame: the cluster map may since show that the peer's disk was replaced, and it must
             // not keep voting.
@@ -119,13 +123,13 @@ impl Inbound {
             self.groups.peers().detector().heard(identity.node);
             for envelope in frame.envelopes {
                 match envelope.body {
-                    Some(Body::NodeHeartbeat(word)) => {
+                    Some(Body::NodeHeartbeat(heartbeat)) => {
                         let env = self.groups.peers().env();
-                        env.record_peer_clock(identity.node, word.clock_ms, word.agreed_time_ms);
-                        if let Some(position) = word.position.map(codec::wire_to_position) {
+                        env.record_peer_clock(identity.node, heartbeat.clock_ms, heartbeat.agreed_time_ms);
+                        if let Some(position) = heartbeat.position.map(codec::wire_to_position) {
                             self.groups.peers().history().record_peer_position(identity.node, position);
                         }
-                        self.groups.peers().detector().heartbeat(identity.node, word);
+                        self.groups.peers().detector().heartbeat(identity.node, heartbeat);
                     }
                     _ => self.serve(envelope).await,
                 }
@@ -147,6 +151,7 @@ impl Inbound {
         }
     }
 
+    /// Routes one request. Slow work runs in tasks, so that it doesn't delay the other groups on this stream.
     async fn serve(&mut self, request: Envelope) {
         let Envelope { group_id, to_replica_id, call_id, body } = request;
         let reply = Reply { outbox: self.outbox.clone(), group_id, call_id };
@@ -154,6 +159,8 @@ impl Inbound {
             self.sessions.remove(&call_id);
             return;
         }
+
+        // Repairs also read replicas that aren't open.
         if let Some(request @ (Body::FetchEntry(_) | Body::VerifyReplica(_))) = body {
             let groups = self.groups.clone();
             let group = GroupId::new(group_id);
@@ -162,6 +169,7 @@ impl Inbound {
             self.groups.tasks().spawn("peer_request", answering);
             return;
         }
+
         let Some(group) = self.groups.get(GroupId::new(group_id)) else {
             return reply.send(refusal(&format!("group {group_id} is not open on this node"))).await;
         };
@@ -169,6 +177,7 @@ impl Inbound {
             let held = group.replica();
             return reply.send(refusal(&format!("{OTHER_REPLICA} {held}, not {to_replica_id}"))).await;
         }
+
         match body {
             Some(Body::Append(append)) if !append.single => self.serve_session(&group, append, reply).await,
             Some(Body::Propose(propose)) => self.serve_propose(group, propose, reply).await,
@@ -182,6 +191,7 @@ impl Inbound {
         }
     }
 
+    /// Proposes a command that another node has forwarded, and replies with its outcome.
     async fn serve_propose(&self, group: RaftGroup, propose: wire::Propose, reply: Reply) {
         let asked = Duration::from_millis(u64::from(propose.timeout_ms));
         // Older versions send no timeout, which decodes as 0.
@@ -190,6 +200,7 @@ impl Inbound {
             Ok(permit) => permit,
             Err(overload) => return reply.send(propose_reply(Err(ProposeError::Overloaded(overload)))).await,
         };
+
         let is_first_release = propose.cluster_level == 0;
         // The sender may have learned of a cluster upgrade before this node.
         self.groups.raise_level(propose.cluster_level);
@@ -197,6 +208,7 @@ impl Inbound {
             GroupId::METADATA => propose.command,
             _ => PartitionCommand::proposed_at(propose.command, self.groups.peers().env().wall_clock_ms()),
         };
+
         let mut proposing = Box::pin(async move {
             if is_planted(Bug::AnswerBeforeCommit) && group.id() != GroupId::METADATA {
                 let base_offset = group.progress().borrow().end;
@@ -217,6 +229,7 @@ impl Inbound {
             };
             reply.send(propose_reply(outcome)).await;
         });
+
         // The first poll enqueues the proposal, which preserves arrival order. The rest runs in a task, so that one
         // group can't block the others. The poll is unconstrained, because it would return without enqueueing once
         // tokio's budget is used up.
@@ -239,7 +252,7 @@ impl Inbound {
     async fn serve_session(&mut self, group: &RaftGroup, append: wire::Append, reply: Reply) {
         let call_id = reply.call_id;
         if !append.opens_session && !self.sessions.contains_key(&call_id) {
-            // Left over from a session that has ended.
+            // The request is left over from a session that has ended.
             return;
         }
         group.on_leader_append(&append);

@@ -77,7 +77,7 @@ impl Incoming {
 
 struct Outgoing {
     frames: BoxStream<'static, Frame>,
-    /// The rest of the last frame.
+    /// The chunks of the last encoded frame that haven't been sent yet.
     chunks: VecDeque<Bytes>,
     trailers: Option<HeaderMap>,
 }
@@ -108,7 +108,8 @@ impl http_body::Body for Outgoing {
     }
 }
 
-/// Packs envelopes into a frame, in order. It waits only for tasks that are ready to run, which may add to it.
+/// Packs the waiting envelopes into a frame, in order. It first lets the tasks run that are ready now, because they may
+/// add more envelopes, but it waits for nothing else.
 async fn next_frame(mut outbox: mpsc::Receiver<Envelope>) -> Option<(Frame, mpsc::Receiver<Envelope>)> {
     let mut envelopes = vec![outbox.recv().await?];
     let mut bytes = body_bytes(&envelopes[0]);

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_earlier_entries_of_joining_replicas_are_throttled() {
+    async fn only_entries_from_before_a_move_are_throttled_for_a_joining_replica() {
         let throttle = Throttle::new(1_000);
         let began = Instant::now();
         throttle.wait(1, 0, 1_000_000).await;

@@ -15,7 +15,7 @@ use super::FRAME_BYTES_MAX;
 
 /// gRPC's prefix of a message: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;
-/// The smallest payload that gets its own chunk. Each chunk costs a system call, for which a smaller one is copied.
+/// The smallest payload that gets a chunk of its own. Smaller ones are copied, because each chunk costs a system call.
 const SHARED_BYTES_MIN: usize = 32 << 10;
 /// Received chunks below this size are joined once a message has many, so that tiny ones can't multiply its memory.
 const JOINED_BYTES_MAX: usize = 4 << 10;
@@ -63,7 +63,7 @@ fn shared_bytes(envelope: &Envelope) -> usize {
 
 /// Writes each message without the field that leads to a payload, and then that field. Protobuf allows any order.
 struct Encoder<'a> {
-    /// The bytes since the last chunk.
+    /// The encoded bytes that haven't been added to `chunks` yet.
     fields: BytesMut,
     chunks: &'a mut VecDeque<Bytes>,
 }
@@ -117,9 +117,9 @@ impl Encoder<'_> {
 #[derive(Default)]
 pub(super) struct Decoder {
     chunks: VecDeque<Bytes>,
-    /// Small chunks, which follow `chunks`.
+    /// The bytes of small chunks that were copied together. They come after `chunks`.
     joined: BytesMut,
-    /// The size of both.
+    /// The total size of `chunks` and `joined`.
     bytes: usize,
     /// The length of the next message, once its prefix is read.
     length: Option<usize>,
@@ -162,7 +162,7 @@ impl Decoder {
     }
 }
 
-/// Valid only while nothing is `joined`.
+/// These methods see only `chunks`, so `end_joining` must be called before them.
 impl Buf for Decoder {
     fn remaining(&self) -> usize {
         self.bytes
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_beyond_the_limit_is_refused_and_tiny_chunks_are_joined() {
+    fn the_decoder_refuses_a_frame_length_above_the_limit_and_joins_tiny_chunks() {
         let mut decoder = Decoder::default();
         decoder.push(Bytes::from_static(&[0, 255, 255, 255, 255]));
         assert_eq!(decoder.next_frame().unwrap_err().code(), tonic::Code::OutOfRange);
