@@ -38,15 +38,15 @@ pub use crate::access::tokens::JwtKeysError;
 pub use crate::control::membership::join::JoinError;
 pub use crate::net::tls::{CertificateError, reload_certificates};
 
-/// Where a node's work runs. Clients and consensus are kept apart, so that a burst of requests can't delay a
-/// heartbeat; in simulation all are the same.
+/// The runtimes on which a node's work runs. Clients and consensus are kept apart, so that a burst of requests can't
+/// delay a heartbeat. In a simulation, all three are the same.
 #[derive(Clone, Debug)]
 pub struct Runtimes {
-    /// For consensus and other nodes.
+    /// The runtime for consensus, and for the requests of other nodes.
     pub consensus: Handle,
-    /// For clients.
+    /// The runtime for the requests of clients.
     pub requests: Handle,
-    /// For rewrites of logs, which decode whole batches without a pause.
+    /// The runtime for rewrites of logs, which decode whole batches without yielding.
     pub cleanup: Handle,
 }
 
@@ -153,7 +153,7 @@ pub struct BrokerNode {
     closed: CancellationToken,
     /// Cancelled at the last step of a shutdown: other nodes aren't served any more, and background work ends.
     stopping: CancellationToken,
-    /// The listeners for clients.
+    /// Tracks the listeners for clients, so that a shutdown can wait for them.
     client_tasks: TaskTracker,
     alarm: FailureSignal,
     drain_time: Duration,
@@ -183,10 +183,10 @@ pub fn check_certificate(config: &Settings) -> Result<Option<CertificateError>, 
 /// How long a shutdown waits for cancelled background tasks.
 const STOP_TIME: Duration = Duration::from_secs(2);
 
-/// What a listener needs of the broker besides sessions.
+/// The parts of the broker that a listener needs besides sessions.
 #[derive(Clone)]
 pub struct ListenerContext {
-    /// Counts what the listener refuses.
+    /// The node's metrics, in which the listener counts the connections and requests that it refuses.
     pub metrics: Arc<Metrics>,
     /// `None`: no tokens of an identity provider are accepted.
     pub tokens: Option<Arc<Tokens>>,
@@ -221,14 +221,14 @@ impl BrokerNode {
         &self.broker
     }
 
-    /// A session of the broker itself, for a front end's background work. Its deadline has passed: pass one to each
-    /// call.
+    /// A session of the broker itself, for a front end's background work. The session's own deadline has already
+    /// passed, so each call must be given another.
     #[must_use]
     pub fn system_session(&self) -> Session {
         Session::system(&self.broker, Deadline::after(Duration::ZERO))
     }
 
-    /// What the listeners share with the broker.
+    /// Returns the parts of the broker that a listener needs besides sessions.
     #[must_use]
     pub fn listener_context(&self) -> ListenerContext {
         ListenerContext {
@@ -370,7 +370,8 @@ impl Probe {
         }
     }
 
-    /// Reserves the turn to stop for `time`, so that no other node gets it meanwhile.
+    /// Reserves the turn to stop for `time`. Only one node has that turn at once, so that restarts don't take down a
+    /// majority of any Raft group.
     ///
     /// # Errors
     /// The reason, if another node has the turn, or the cluster can't spare this node.

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-/// Activities that get their own count. The rest share one per action.
+/// The most activities that are counted separately. Further ones are added up by action, without caller and resource.
 const ACTIVITIES_MAX: usize = 100;
 
-/// What one caller does with one resource.
+/// An activity: one kind of action that one caller takes on one resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AuditedAction {
     pub(crate) caller: String,
@@ -22,7 +22,8 @@ pub(crate) struct AuditedAction {
 pub(crate) struct ActivityLog(Mutex<BTreeMap<AuditedAction, u64>>);
 
 impl ActivityLog {
-    /// Returns true for the first such operation since a quiet minute, which gets its own event in the audit log.
+    /// Returns true if the operation should get an event of its own in the audit log. That is so for the first
+    /// operation of an activity, and for the first after a reporting interval without any.
     pub(crate) fn begin(&self, activity: &AuditedAction) -> bool {
         let mut recent = self.0.lock();
         let is_new = recent.len() < ACTIVITIES_MAX && !recent.contains_key(activity);
@@ -32,7 +33,7 @@ impl ActivityLog {
         is_new
     }
 
-    /// Counts operations for the next report.
+    /// Counts operations that got no event of their own. The next periodic report gives their number.
     pub(crate) fn count(&self, activity: AuditedAction, operations: u64) {
         let mut recent = self.0.lock();
         let is_counted_alone = recent.len() < ACTIVITIES_MAX || recent.contains_key(&activity);

@@ -26,7 +26,7 @@ use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
 use crate::routing::map::LeadersMaps;
 
-/// Pause after a failure.
+/// The pause before the events are published again after a failure.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
 /// How often refused attempts are reported.
@@ -35,7 +35,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(60);
 /// How long events are kept.
 const KEPT_MS: u64 = 90 * 24 * 3_600_000;
 
-/// The only producer of the topic.
+/// The producer id under which every leader publishes, so that the partition recognises an event that is sent twice.
 const PRODUCER: ProducerId = ProducerId::new(1);
 
 /// Publishes events while this node leads the metadata group, for as long as it runs.
@@ -91,6 +91,8 @@ async fn report_attempts(cluster: &Cluster, access: &AccessControl) -> Next {
     Next::after(REPORT_EVERY)
 }
 
+/// Appends the map's pending events to the audit topic, and then records that they are published. Creates the topic for
+/// the first event.
 async fn publish(cluster: &Cluster, map: &ClusterMap) -> Result<(), ApiError> {
     let Some(topic) = map.topic(AUDIT_TOPIC) else {
         return if map.audit.is_empty() { Ok(()) } else { create_topic(cluster).await };
@@ -118,6 +120,8 @@ async fn create_topic(cluster: &Cluster) -> Result<(), ApiError> {
     cluster.create_system_topic(TopicName::audit(), 1, retention, Deadline::after(REQUEST_TIME_MAX)).await
 }
 
+/// Appends one event. Its number is the producer's epoch, so the partition refuses an event that is older than its
+/// last.
 async fn append(cluster: &Cluster, partition: &Partition, number: u32, event: &AuditEvent) -> Result<(), ApiError> {
     let broken = |error: &dyn std::fmt::Display| ApiError::internal(format!("an event of the audit log: {error}"));
     let stamp = ProducerStamp { id: PRODUCER, epoch: number, base_sequence: 0 };

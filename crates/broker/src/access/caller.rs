@@ -29,7 +29,7 @@ const KEY_BYTES: usize = 32;
 pub(crate) struct Caller {
     pub(crate) address: Option<IpAddr>,
     pub(crate) credential: Credential,
-    /// See [`Caller::system`]. The default is a client without a credential.
+    /// Whether the caller is the broker itself, which needs no permission. See [`Caller::system`].
     pub(crate) is_system: bool,
     /// Set if the caller's connection pauses while a rate quota is used up. Its requests are then not refused.
     pub(crate) throttle: Option<Arc<Throttle>>,
@@ -127,7 +127,8 @@ impl Caller {
         Self { is_system: true, ..Self::default() }
     }
 
-    /// A caller on whose behalf the broker publishes, so that its quotas apply. Like a certificate, it is only a name.
+    /// A caller on whose behalf the broker publishes, so that this caller's quotas apply. It is represented as a
+    /// certificate, because that credential holds only an identity and no secret.
     pub(crate) fn named(identity: Identity) -> Self {
         Self { credential: Credential::Certificate([identity]), ..Self::default() }
     }
@@ -160,7 +161,7 @@ impl Caller {
         self.identity(map).map_or(FairnessKey::Address(self.address), FairnessKey::Named)
     }
 
-    /// The caller's share of a node's limits. Only a closed cluster tells callers apart.
+    /// The caller's part of this node's limits. Only a closed cluster tells callers apart.
     pub(crate) fn caller_limit(&self, map: &ClusterMap, caller_limits: &CallerLimits) -> CallerLimit {
         let identity = (map.access.mode == AccessMode::Closed).then(|| self.identity(map)).flatten();
         identity.map(|identity| caller_limits.of(&identity.to_string())).unwrap_or_default()
@@ -213,16 +214,19 @@ impl Caller {
         self.passes(map, name, |identity| map.access.concerns(identity, name))
     }
 
-    /// Whether a list shows a subscription. The owner of a topic sees all that read it or publish to it.
+    /// Whether a list shows a subscription to this caller. The owner of a topic sees every subscription that reads the
+    /// topic or publishes to it.
     pub(crate) fn sees_subscription(&self, map: &ClusterMap, subscription: &SubscriptionInfo) -> bool {
         let mut topics = map.uses_of(subscription).filter_map(|used| map.topic_by_id(used.topic()));
         self.may(map, Permission::SubscriptionsGet, subscription.name.as_str())
             || topics.any(|topic| self.may(map, Permission::TopicsDelete, topic.name.as_str()))
     }
 
+    /// Whether the caller may see the resource `name`: either the cluster doesn't hide it, or `allowed` holds for one
+    /// of the caller's identities.
     fn passes(&self, map: &ClusterMap, name: &str, allowed: impl Fn(&Identity) -> bool) -> bool {
         if name == quorate_model::coordinator::GROUPS_TOPIC {
-            // The groups topic has no messages, so no list shows it.
+            // The topic that stores the state of Kafka's consumer groups has no messages, so clients never see it.
             return self.is_system;
         }
         let is_served_anyway = map.access.mode != AccessMode::Closed && name != AUDIT_TOPIC;

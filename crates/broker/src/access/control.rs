@@ -26,7 +26,8 @@ use crate::routing::cluster::Cluster;
 /// Lists the permissions that an operation needs. It is called again when a newer cluster map arrives.
 pub(crate) type Ask<'a> = &'a (dyn Fn(&mut Needs<'_>) + Sync);
 
-/// Recent refusals, the use of quotas, and how fresh this node's keys and grants are.
+/// This node's state for access control: its recent refusals, the use of quotas and limits, and when it last refreshed
+/// its keys and grants.
 pub(crate) struct AccessControl {
     cluster: Arc<Cluster>,
     pub(crate) refusals: Refusals,
@@ -90,7 +91,7 @@ impl AccessControl {
         Ok((self.fair_share(fairness_key, bytes)?, self.cluster.admission.admit(bytes)?))
     }
 
-    /// Counts a request against a caller's share of what the node may have in flight.
+    /// Counts a request against the caller's fair part of the node's limits on bytes and requests in flight.
     pub(crate) fn fair_share(&self, fairness_key: &FairnessKey, bytes: usize) -> Result<InFlight, ApiError> {
         self.fairness.admit(fairness_key, bytes).map_err(|overload| {
             if let FairnessKey::Named(caller) = fairness_key {

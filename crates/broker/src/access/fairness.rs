@@ -1,7 +1,7 @@
 //! Fair sharing of the in-flight limit, so that one heavy publisher can't starve the others.
 //!
-//! The last quarter of the limit is reserved for callers that use less than an equal share. A sole caller may use the
-//! whole limit.
+//! The last quarter of the limit is reserved for callers that use less than an equal part of it. A caller that is alone
+//! may use the whole limit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,24 +17,26 @@ use super::pacing::PacedBatch;
 /// How long a caller with nothing in flight still counts as active.
 const REMEMBERED_FOR: Duration = Duration::from_secs(1);
 
-/// Published batches in flight, by caller.
+/// Counts the published batches that each caller has in flight, and enforces the node's limits on them.
 pub(crate) struct Fairness {
     bytes_max: usize,
     batches_max: usize,
-    held: Mutex<Held>,
+    usage: Mutex<Usage>,
 }
 
+/// The batches in flight, in total and for each active caller.
 #[derive(Default)]
-struct Held {
+struct Usage {
     bytes: usize,
     batches: usize,
-    callers: BTreeMap<FairnessKey, Part>,
+    callers: BTreeMap<FairnessKey, CallerUsage>,
 }
 
-struct Part {
+struct CallerUsage {
     bytes: usize,
     batches: usize,
-    seen: Instant,
+    /// When the caller last asked to publish a batch.
+    active_at: Instant,
 }
 
 /// A caller's in-flight batch. Dropping it releases the capacity.
@@ -46,7 +48,7 @@ pub(crate) struct InFlight {
 }
 
 impl InFlight {
-    /// Counts the batch towards its publisher's window too.
+    /// Attaches the batch's entry in its publisher's pacing window, so that both are released together.
     pub(crate) fn paced(mut self, batch: Option<PacedBatch>) -> Self {
         self.paced = batch;
         self
@@ -55,21 +57,21 @@ impl InFlight {
 
 impl Fairness {
     pub(crate) fn new(bytes_max: usize, batches_max: usize) -> Arc<Self> {
-        Arc::new(Self { bytes_max, batches_max, held: Mutex::default() })
+        Arc::new(Self { bytes_max, batches_max, usage: Mutex::default() })
     }
 
     /// Admits a batch, unless it would use capacity that is reserved for other callers.
     pub(crate) fn admit(self: &Arc<Self>, fairness_key: &FairnessKey, bytes: usize) -> Result<InFlight, Overload> {
         let now = Instant::now();
         let mut guard = self.lock();
-        let Held { bytes: all_bytes, batches: all_batches, callers } = &mut *guard;
+        let Usage { bytes: all_bytes, batches: all_batches, callers } = &mut *guard;
         let is_tight = *all_bytes + bytes > self.bytes_max / 4 * 3 || *all_batches + 1 > self.batches_max / 4 * 3;
         if is_tight || !callers.contains_key(fairness_key) {
-            callers.retain(|_, part| part.batches > 0 || now.duration_since(part.seen) < REMEMBERED_FOR);
+            callers.retain(|_, part| part.batches > 0 || now.duration_since(part.active_at) < REMEMBERED_FOR);
         }
         let count = callers.len() + usize::from(!callers.contains_key(fairness_key));
-        let part = callers.entry(fairness_key.clone()).or_insert(Part { bytes: 0, batches: 0, seen: now });
-        part.seen = now;
+        let part = callers.entry(fairness_key.clone()).or_insert(CallerUsage { bytes: 0, batches: 0, active_at: now });
+        part.active_at = now;
         // A caller's first batch is admitted regardless of its size.
         if is_tight && part.batches > 0 {
             if part.bytes + bytes > self.bytes_max / count {
@@ -86,17 +88,17 @@ impl Fairness {
         Ok(InFlight { fairness: Arc::clone(self), fairness_key: fairness_key.clone(), bytes, paced: None })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Held> {
-        self.held.lock()
+    fn lock(&self) -> MutexGuard<'_, Usage> {
+        self.usage.lock()
     }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        let mut held = self.fairness.lock();
-        held.bytes -= self.bytes;
-        held.batches -= 1;
-        if let Some(part) = held.callers.get_mut(&self.fairness_key) {
+        let mut usage = self.fairness.lock();
+        usage.bytes -= self.bytes;
+        usage.batches -= 1;
+        if let Some(part) = usage.callers.get_mut(&self.fairness_key) {
             part.bytes -= self.bytes;
             part.batches -= 1;
         }
@@ -117,7 +119,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn heavy_publisher_does_not_starve_others() {
+    async fn a_second_publisher_gets_an_equal_part_of_the_in_flight_limit() {
         let fairness = Fairness::new(1_000, 10_000);
         let mut greedy = fill(&fairness, &fairness_key(1));
         assert_eq!(greedy.len(), 100, "alone it may have everything");

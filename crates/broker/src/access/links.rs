@@ -1,8 +1,9 @@
 //! Decides whether a snapshot or a schema binding has lost the grant that allowed it (ADR 0111).
 //!
-//! Both join two names: a snapshot reads a topic, and a topic reads a schema. The link lasts while some caller who
-//! manages the first name may still read the second. So replacing a team's key ends nothing. If a token had the two
-//! rights from different groups, the link also lasts while one of its reading groups may read.
+//! Each is a *link* between two named resources: a snapshot reads a topic, and a topic reads a schema. The link lasts
+//! while some caller who manages the first resource may still read the second, so replacing a team's key doesn't end
+//! it. If a token had the two rights through different groups of its identity provider, the link also lasts while one
+//! of the groups that could read still may.
 
 use quorate_model::access::{AccessMode, Caller, Grant, Permission as P};
 use quorate_model::{ClusterMap, TopicState};
@@ -17,7 +18,7 @@ fn gives(grant: &Grant, right: Right<'_>) -> bool {
     grant.role.permits(permission) && grant.pattern.matches(name) && !grant.pattern.matches("")
 }
 
-/// Whether some caller manages the first name, and may read the second.
+/// Whether any one caller has both rights: to manage the linking resource, and to read the linked one.
 fn is_granted(map: &ClusterMap, managed: Right<'_>, read: Right<'_>) -> bool {
     let (permission, name) = read;
     let mut managers = map.access.grants.iter().filter(|(_, grants)| grants.iter().any(|it| gives(it, managed)));
@@ -29,8 +30,9 @@ fn is_one_team(map: &ClusterMap, managed: Right<'_>, read: Right<'_>) -> bool {
     map.access.grants.values().flatten().any(|it| gives(it, managed) && gives(it, read))
 }
 
-/// Decides what a new link of a caller with these identities depends on. `None`: no grant. Otherwise the identities
-/// that may read, which are none if some caller has both rights.
+/// Decides which grants a new link depends on. `creator` has the identities of the caller who creates it. Returns
+/// `None` if the link depends on no grant. Returns an empty list if it depends on any caller having both rights.
+/// Otherwise returns those identities of the creator that may read.
 pub(crate) fn dependency(
     map: &ClusterMap,
     creator: &[Caller],
@@ -47,8 +49,9 @@ pub(crate) fn dependency(
     Some(Vec::from_iter(readers.map(Caller::to_string))).filter(|readers| !readers.is_empty())
 }
 
-/// Whether a link that a grant allowed in the cluster `granted_in` has lost it. A copy in another cluster has other
-/// keys, and depends on none.
+/// Whether a link has lost the grant that allowed it. `granted_in` is the id of the cluster that had the grant, and
+/// `readers` is the result of [`dependency`]. A link that was copied to another cluster is never revoked, because that
+/// cluster has other keys.
 fn is_revoked(map: &ClusterMap, granted_in: u64, readers: &[String], managed: Right<'_>, read: Right<'_>) -> bool {
     let is_from_here = map.id.is_some_and(|id| id.get() == granted_in);
     let may_read =
@@ -65,6 +68,7 @@ pub(crate) fn is_snapshot_revoked(map: &ClusterMap, name: &str, snapshot: &Snaps
     !map.catalog.is_retired(topic.id) && is_revoked(map, snapshot.granted_in, &snapshot.readers, managed, read)
 }
 
+/// Whether the owners of a topic may no longer read the schema that it is bound to.
 pub(crate) fn is_binding_revoked(map: &ClusterMap, topic: &str, binding: &SchemaBinding) -> bool {
     is_revoked(map, binding.granted_in, &binding.readers, (P::TopicsUpdate, topic), (P::TopicsGet, &binding.name))
 }
@@ -81,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_with_rights_from_two_groups_ends_when_the_last_reading_group_loses_its_grant() {
+    fn a_schema_binding_is_revoked_when_the_last_of_its_creators_groups_loses_the_right_to_read() {
         let mut map = ClusterMap::default();
         map.id = Some(ClusterId::new(7));
         let [team, guests, owners] = ["group:b", "group:guests", "group:a"].map(|it| it.parse::<Caller>().unwrap());

@@ -14,6 +14,7 @@ pub(crate) struct Need {
     on: On,
 }
 
+/// The resource on which a permission is needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum On {
     /// The whole cluster.
@@ -85,21 +86,21 @@ impl<'a> Needs<'a> {
         }
     }
 
-    /// A permission on a subscription that the owners of the topics which it uses also have.
+    /// Requires a permission on a subscription. The owner of any topic that the subscription uses is allowed too.
     pub(crate) fn on_attached(&mut self, permission: Permission, subscription: &str) {
         let topics = self.uses(subscription).into_iter().map(|(_, topic)| topic).collect();
         self.on_either(permission, subscription, Permission::TopicsDelete, topics);
     }
 
-    /// A permission on a schedule that the owners of its topic also have.
+    /// Requires a permission on a schedule. The owner of the schedule's topic is allowed too.
     pub(crate) fn on_schedule(&mut self, permission: Permission, schedule: &str) {
         let topic = self.map.schedules().get(schedule).and_then(|it| self.map.topic_by_id(it.definition.topic));
         let topics = Vec::from_iter(topic.map(|it| it.name.to_string()));
         self.on_either(permission, schedule, Permission::TopicsDelete, topics);
     }
 
-    /// A permission on a subscription, or that to publish to the topic of a message. The handler checks whether the
-    /// message is a task that the caller has sent.
+    /// Requires a permission on a subscription, or else the permission to publish to the message's topic. In the second
+    /// case, the handler checks that the message is a task which the caller has sent.
     pub(crate) fn on_delivery(&mut self, permission: Permission, subscription: &str, message_id: &str) {
         let topic = MessageId::parse(message_id).ok().and_then(|id| self.map.topic_by_id(id.topic));
         let topic = topic.map(|it| it.name.to_string());
@@ -111,11 +112,12 @@ impl<'a> Needs<'a> {
         self.on_either(permission, subscription, Permission::TopicsPublish, Vec::from_iter(topic));
     }
 
+    /// Requires `permission` on `name`, or else the permission `instead` on any of the `topics`.
     fn on_either(&mut self, permission: Permission, name: &str, instead: Permission, topics: Vec<String>) {
         self.all.push(Need { permission, on: On::Attached { name: subject(name).to_owned(), topics, instead } });
     }
 
-    /// A permission on a snapshot that the owners of its topic also have.
+    /// Requires a permission on a snapshot. The owner of the snapshot's topic is allowed too.
     pub fn on_snapshot(&mut self, permission: Permission, snapshot: &str) {
         let topic = match self.map.catalog.get(Kind::Snapshot, snapshot).and_then(|it| it.owner) {
             Some(Owner::Topic(topic)) => self.map.topic_by_id(topic).map(|it| it.name.to_string()),
@@ -124,12 +126,14 @@ impl<'a> Needs<'a> {
         self.on_either(permission, snapshot, Permission::TopicsDelete, Vec::from_iter(topic));
     }
 
-    /// The permissions with which a subscription reads and publishes.
+    /// Requires the permissions that a subscription itself uses: to read its topics, and to publish to those that it
+    /// writes.
     pub(crate) fn on_uses_of(&mut self, subscription: &str) {
         self.on_topic_of(Permission::TopicsRead, subscription);
         self.uses(subscription).into_iter().for_each(|(permission, topic)| self.on(permission, &topic));
     }
 
+    /// The topics that a subscription reads or publishes to, each with the permission that this takes.
     fn uses(&self, subscription: &str) -> Vec<(Permission, String)> {
         let uses = self.map.subscription(subscription).into_iter().flat_map(|it| self.map.uses_of(it));
         uses.filter_map(|used| Some((used.permission(), self.map.topic_by_id(used.topic())?.name.to_string())))
@@ -207,7 +211,8 @@ pub(crate) fn judge(map: &ClusterMap, caller: &Caller, needs: &[Need]) -> Result
 }
 
 impl Refusal {
-    /// The caller, permission and resource name, where known. Long values are truncated.
+    /// The caller, the permission and the resource's name, each empty if it is unknown. A name that isn't a valid
+    /// pattern is left out, and API keys in a name are hidden.
     pub(crate) fn facts(&self) -> (String, String, String) {
         let (caller, need) = match self {
             Refusal::Unknown(Credential::Key(key), need) => {

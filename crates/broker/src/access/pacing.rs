@@ -1,8 +1,8 @@
 //! Keeps the queues before the disk and the peers short while a light publisher shares the node with a heavy one
 //! (ADR 0109).
 //!
-//! A heavy publisher then gets a window: a little more than the bytes in flight that its best rate needs at its best
-//! latency. More would only wait in those queues, in front of the light publisher's batches.
+//! A heavy publisher then gets a *window*, which limits its bytes in flight to a little more than its best rate needs
+//! at its best latency. More bytes would only wait in those queues, in front of the light publisher's batches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,17 +33,18 @@ const MEASURED_FOR: Duration = Duration::from_secs(10);
 const DELAY_FACTOR: u32 = 4;
 const DELAY_MIN: Duration = Duration::from_millis(5);
 
-/// How long the windows stay at their minimum after such a batch, unless a faster one follows.
+/// How long all windows stay at their minimum after a light publisher was delayed, unless a faster answer follows.
 const DELAYED_FOR: Duration = Duration::from_millis(100);
 
-/// How long a turn keeps the next waiter back if no batch follows it.
+/// A waiter that finds room in the window gets a *turn*, which keeps the next waiter back until its batch begins. If no
+/// batch follows, the turn ends after this time.
 const TURN_TIME: Duration = Duration::from_millis(10);
 
 /// After this time without an answer, a publisher isn't paced until its batches in flight have ended: a stalled
 /// partition must not stop the others.
 const STALLED_AFTER: Duration = Duration::from_millis(250);
 
-/// The longest wait of one batch.
+/// The longest time for which one batch waits for room in its publisher's window.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The unit of fairness: an identified caller, or else a connection.
@@ -53,7 +54,7 @@ pub(crate) enum Publisher {
     Connection(u64),
 }
 
-/// The publishers of this node.
+/// Tracks the publishers of this node, and makes heavy ones wait for room in their windows.
 #[derive(Default)]
 pub(crate) struct Pacing {
     /// Whether both a light and a heavy publisher are active.
@@ -74,21 +75,25 @@ struct State {
 /// One publisher's batches in flight.
 struct Flow {
     load: Mutex<Load>,
-    /// Lets the waiters ask for room in their order.
+    /// Held by the request that is next in line, so that waiting requests get room in the order of their arrival.
     queue: tokio::sync::Mutex<()>,
+    /// Wakes the request that is next in line when a batch ends, or when a turn is used.
     changed: Notify,
     delayed_at: DelayedAt,
 }
 
+/// The bytes that one publisher has in flight, and the measurements from which its window is computed.
 struct Load {
     bytes: usize,
-    /// The batches of earlier generations have stalled. They are in `stalled_bytes` instead of `bytes`.
+    /// Rises when the batches in flight have stalled. Batches of an earlier generation count in `stalled_bytes` instead
+    /// of `bytes`, so that they don't fill the window.
     generation: u64,
     stalled_bytes: usize,
-    /// The last end of a batch, or the begin of the only one.
+    /// When a batch last ended, or when one began while no other was in flight.
     active_at: Instant,
-    /// When a waiter got its turn, until its batch begins.
+    /// When a waiting request got its turn. It is cleared when the next batch begins.
     turn_at: Option<Instant>,
+    /// The lowest latency of any of this publisher's batches.
     fastest: Duration,
     /// The last time at which the publisher filled the smallest window.
     heavy_at: Option<Instant>,
@@ -129,7 +134,7 @@ impl Estimate {
         if now >= self.since + MEASURED_FOR {
             *self = Self::new(now);
         }
-        // An earlier batch has waited behind a larger window.
+        // A batch from before this estimate began may have waited behind a larger window, so it isn't measured.
         if begun < self.since {
             self.sample_since = now;
             return;
@@ -164,6 +169,7 @@ impl Flow {
         Self { load: Mutex::new(load), queue: tokio::sync::Mutex::new(()), changed: Notify::new(), delayed_at }
     }
 
+    /// Returns whether a batch may begin now: the window has room, or earlier batches have stalled.
     fn take_turn(&self) -> bool {
         let is_delaying = self.delayed_at.lock().is_some_and(|at| at.elapsed() < DELAYED_FOR);
         let mut load = self.load.lock();
@@ -218,7 +224,7 @@ impl Pacing {
         let heavy = state.flows.values().filter(|flow| flow.load.lock().is_heavy(now)).count();
         let is_active = (1..state.flows.len()).contains(&heavy);
         if !self.is_active.swap(is_active, Ordering::Relaxed) && is_active {
-            // Without a window, the latencies included the publishers' own queues.
+            // The estimates start again, because without windows the latencies included the publishers' own queues.
             state.flows.values().for_each(|flow| flow.load.lock().estimate = Estimate::new(now));
         }
     }
@@ -320,12 +326,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_light_publisher_passes_a_greedy_one_which_keeps_its_rate_on_short_and_long_links() {
+    async fn pacing_keeps_a_light_publishers_latency_low_and_a_heavy_publishers_rate_high() {
         for round_trip in [2, 30].map(Duration::from_millis) {
             let (alone, _) = run(round_trip, false).await;
             let (beside, latency) = run(round_trip, true).await;
             assert!(beside * 100 >= alone * 85, "{beside} of {alone} batches with {round_trip:?}");
-            // Without a window, it would wait for nearly 200 batches.
+            // Without a window, the light publisher would wait behind nearly 200 batches.
             assert!(latency <= 2 * round_trip + Duration::from_millis(10), "{latency:?} with {round_trip:?}");
         }
     }

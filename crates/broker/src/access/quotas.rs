@@ -31,11 +31,11 @@ pub(crate) use self::throttle::Throttle;
 /// The longest delay of a stream before its quotas are checked again.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// The quotas of a cluster, as this node sees them.
+/// This node's meter for each quota of the cluster.
 #[derive(Default)]
 pub(crate) struct Quotas {
     meters: Mutex<BTreeMap<QuotaScope, Arc<Meter>>>,
-    /// Used while this node leads the metadata group.
+    /// Divides the quotas among the nodes. It is used only while this node leads the metadata group.
     allocator: Mutex<QuotaAllocator>,
 }
 
@@ -118,7 +118,7 @@ impl Meters {
         }
     }
 
-    /// How much may be used within a second; `None`: there is no limit.
+    /// How much of a resource may be used within the next second. Returns `None` if no quota limits it.
     pub(crate) fn room(&self, resource: Resource) -> Option<u64> {
         self.0.iter().filter_map(|meter| meter.room(resource)).min()
     }
@@ -190,7 +190,7 @@ impl Quotas {
         stored: &BTreeMap<QuotaScope, u64>,
     ) -> internal::ShareQuotasRequest {
         let mut meters = self.meters.lock();
-        // Keeps counting connections, in case the quota is set again.
+        // The meter of a deleted quota stays while it counts connections, because the quota may be set again.
         meters.retain(|scope, meter| map.access.quotas.contains_key(scope) || meter.lock().connections > 0);
         let nodes = nodes(map);
         let mut used = Vec::new();
@@ -241,7 +241,7 @@ impl Quotas {
         }
     }
 
-    /// Computes a node's shares. Runs on the metadata leader.
+    /// Computes the part of each quota that the reporting node may use. Runs on the metadata leader.
     pub(crate) fn share(
         &self,
         map: &ClusterMap,
@@ -251,7 +251,7 @@ impl Quotas {
         self.allocator.lock().answer(map, request, is_up)
     }
 
-    /// The cluster's quotas and their current use.
+    /// Returns the cluster's quotas, and in the same order how much of each is in use.
     pub(crate) fn show(&self, map: &ClusterMap) -> (Vec<v1::Quota>, Vec<v1::Quota>) {
         let meters = self.meters.lock();
         let total = |scope: &QuotaScope| {
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_throttled_connection_pauses_for_its_debt_and_is_refused_only_beyond_the_limit() {
+    async fn a_throttled_connection_pauses_for_an_overdrawn_quota_and_is_refused_only_beyond_the_longest_pause() {
         let map = map("*", Resource::In, 3_000);
         let quotas = Quotas::default();
         let throttle = Arc::new(Throttle::default());

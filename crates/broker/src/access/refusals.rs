@@ -16,15 +16,15 @@ use crate::platform::limits::REFUSALS_REMEMBERED;
 type RefusalKey = (String, String, String, String);
 
 /// How many callers and addresses get their own count of refused attempts. The rest share one count.
-const ATTEMPTS: usize = 100;
+const ATTEMPTS_MAX: usize = 100;
 
 /// The most recent refusals of this node.
 #[derive(Default)]
-pub(crate) struct Refusals(Mutex<Noted>);
+pub(crate) struct Refusals(Mutex<RefusalLog>);
 
 #[derive(Default)]
-struct Noted {
-    /// One for each caller, permission and name.
+struct RefusalLog {
+    /// The recent refusals. Repeated ones share an entry, which counts them.
     refusals: BTreeMap<RefusalKey, v1::Refusal>,
     /// Counts of refused attempts that aren't in the audit log yet.
     attempts: BTreeMap<Attempt, u64>,
@@ -33,9 +33,9 @@ struct Noted {
 /// A refused attempt for the audit log: an invalid key or token, or an access change without permission.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Attempt {
-    /// Empty if the entry covers several addresses.
+    /// The client's address. It is empty if the entry covers several addresses.
     pub(crate) address: String,
-    /// Empty if the caller is unauthenticated.
+    /// The caller's identity. It is empty if the caller is unauthenticated.
     pub(crate) caller: String,
     /// The permission that the caller lacks; empty if unknown.
     pub(crate) permission: String,
@@ -44,12 +44,14 @@ pub(crate) struct Attempt {
 }
 
 impl Refusals {
+    /// Records a refusal for the operators' list, and counts it for the audit log if it is an [`Attempt`].
     pub(crate) fn note(&self, refusal: &Refusal, address: Option<IpAddr>, now_ms: u64) {
         let (caller, permission, name) = refusal.facts();
         let address = address.map(|address| address.to_string()).unwrap_or_default();
         let new = v1::Refusal { caller, permission, name, address: address.clone(), ..Default::default() };
-        let lack = lack(&new);
+        let key = key_of(&new);
         let mut noted = self.0.lock();
+
         let attempt = match refusal {
             Refusal::Unknown(Credential::None, _) => None,
             Refusal::Unknown(Credential::WrongPassword(Some(user)), _) => {
@@ -64,15 +66,17 @@ impl Refusals {
         };
         if let Some(attempt) = attempt {
             let attempts = &mut noted.attempts;
-            let has_room = attempts.len() < ATTEMPTS || attempts.contains_key(&attempt);
+            let has_room = attempts.len() < ATTEMPTS_MAX || attempts.contains_key(&attempt);
             *attempts.entry(if has_room { attempt } else { Attempt::default() }).or_default() += 1;
         }
+
+        // If the list is full, the refusal that hasn't recurred for the longest time makes room.
         let known = &mut noted.refusals;
-        if known.len() >= REFUSALS_REMEMBERED && !known.contains_key(&lack) {
-            let oldest = known.iter().min_by_key(|(_, refusal)| refusal.last_ms).map(|(lack, _)| lack.clone());
+        if known.len() >= REFUSALS_REMEMBERED && !known.contains_key(&key) {
+            let oldest = known.iter().min_by_key(|(_, refusal)| refusal.last_ms).map(|(key, _)| key.clone());
             oldest.map(|oldest| known.remove(&oldest));
         }
-        let noted = known.entry(lack).or_insert(new);
+        let noted = known.entry(key).or_insert(new);
         noted.count += 1;
         noted.last_ms = now_ms;
         noted.address = address;
@@ -88,7 +92,8 @@ impl Refusals {
     }
 }
 
-fn lack(refusal: &v1::Refusal) -> RefusalKey {
+/// The key under which equal refusals are counted. The address is part of it only if the caller is unidentified.
+fn key_of(refusal: &v1::Refusal) -> RefusalKey {
     let v1::Refusal { caller, permission, name, address, .. } = refusal.clone();
     let address =
         if ["key:", "jwt:", "cert:"].iter().any(|kind| caller.starts_with(kind)) { String::new() } else { address };
@@ -99,11 +104,11 @@ fn lack(refusal: &v1::Refusal) -> RefusalKey {
 pub(crate) fn merged(lists: impl IntoIterator<Item = Vec<v1::Refusal>>) -> Vec<v1::Refusal> {
     let mut all = BTreeMap::<RefusalKey, v1::Refusal>::new();
     for refusal in lists.into_iter().flatten() {
-        let lack = lack(&refusal);
-        let count = all.get(&lack).map_or(0, |known| known.count);
+        let key = key_of(&refusal);
+        let count = all.get(&key).map_or(0, |known| known.count);
         let newest =
-            all.remove(&lack).filter(|known| known.last_ms > refusal.last_ms).unwrap_or_else(|| refusal.clone());
-        all.insert(lack, v1::Refusal { count: count + refusal.count, ..newest });
+            all.remove(&key).filter(|known| known.last_ms > refusal.last_ms).unwrap_or_else(|| refusal.clone());
+        all.insert(key, v1::Refusal { count: count + refusal.count, ..newest });
     }
     let mut merged: Vec<_> = all.into_values().collect();
     merged.sort_by_key(|refusal| std::cmp::Reverse(refusal.last_ms));
@@ -132,7 +137,7 @@ mod tests {
         }
         let failed = refusals.take_attempts();
         let of = |address: &str| failed[&Attempt { address: address.to_owned(), ..Attempt::default() }];
-        assert_eq!((failed.len(), of("10.0.0.7"), of("")), (ATTEMPTS + 1, 1, 100));
+        assert_eq!((failed.len(), of("10.0.0.7"), of("")), (ATTEMPTS_MAX + 1, 1, 100));
         assert!(refusals.take_attempts().is_empty());
     }
 

@@ -12,9 +12,9 @@ use quorate_model::{ClusterMap, KeyName, Reason};
 use super::caller::{hash, new_secret};
 use crate::platform::error::ApiError;
 
-/// Kafka's default. A client computes them for each connection.
+/// The iterations of the password hash, which are Kafka's default. A client computes them for each connection.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(4_096).expect("not zero");
-/// The longest message of a client.
+/// The size limit of a client's first message.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
 
 /// The hash function of a SCRAM mechanism.
@@ -30,7 +30,8 @@ pub enum Hash {
 pub struct Exchange {
     hash: Hash,
     pub(crate) user: String,
-    /// `None`: the user is unknown. The client learns that no sooner than of a wrong password.
+    /// The stored password, or `None` if the user is unknown. The exchange then fails only at its end, as for a wrong
+    /// password, so that clients can't find out which users exist.
     password: Option<Password>,
     header: String,
     client_first: String,
@@ -54,7 +55,7 @@ impl Hash {
         digest(self.algorithms().0.digest_algorithm(), bytes).as_ref().to_vec()
     }
 
-    /// `StoredKey` followed by `ServerKey`.
+    /// Derives the keys that a server stores for a password: SCRAM's `StoredKey`, followed by its `ServerKey`.
     fn keys<const N: usize>(self, password: &str, salt: &[u8]) -> [[u8; 32]; N] {
         let mut salted = vec![0; N * 16];
         let mut keys = [[0; 32]; N];
@@ -91,7 +92,8 @@ impl Exchange {
         let passwords = &map.access.passwords;
         let header = format!("{binding},{acts_as},");
         let password = passwords.get(&user).cloned();
-        // An unknown user gets the same salt from every node, and only the nodes can compute it.
+        // An invented salt must not reveal that the user is unknown. So it is derived from a stored key: every node
+        // computes the same salt, and no client can.
         let secret = passwords.values().next().map_or([0; 32], |it| it.sha256[1]);
         let invented = (Hash::Sha256.sign(&secret, &format!("salt of {user}")), ITERATIONS.get());
         let (salt, iterations) = password.as_ref().map_or(invented, |it| (it.salt.to_vec(), it.iterations));
@@ -119,7 +121,7 @@ impl Exchange {
         };
         let (stored_key, server_key) = keys.split_at(keys.len() / 2);
         let proof = BASE64.decode(proof).ok()?;
-        // Older versions of librdkafka repeat their own nonce before the whole one.
+        // Older versions of librdkafka put their own nonce in front of the combined nonce, so only the end is compared.
         if binding != BASE64.encode(&self.header) || !nonce.ends_with(&self.nonce) || proof.len() != stored_key.len() {
             return None;
         }
@@ -162,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_message_is_checked_and_an_unknown_user_gets_a_stable_salt() {
+    fn a_malformed_first_scram_message_is_refused_and_an_unknown_user_always_gets_the_same_salt() {
         assert_eq!(begin("y,a=a=2Cb=3D2C,n=a=2Cb=3D2C,r=x,tokenauth=false").unwrap().user, "a,b=2C");
         for wrong in ["", "n,,n=a", "p=tls-unique,,n=a,r=x", "n,a=admin,n=a,r=x", "n,,m=x,n=a,r=x"] {
             assert!(begin(wrong).is_err(), "{wrong}");

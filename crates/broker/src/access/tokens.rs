@@ -30,7 +30,7 @@ pub use self::reload::PendingToken;
 const CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 /// Size of the cache of verified tokens. A cached token costs a hash instead of a signature check.
-const REMEMBERED: usize = 2_000;
+const CACHED_TOKENS_MAX: usize = 2_000;
 
 /// The accepted signature algorithms, for error messages.
 const ACCEPTED: &str = "accepted are RSA (RS256, PS256), ECDSA (ES256, ES384) and Ed25519 (EdDSA)";
@@ -99,8 +99,10 @@ struct State {
     /// The file content or HTTP response that the keys were parsed from.
     text: Vec<u8>,
     keys: Arc<[Key]>,
-    /// The keys that have verified tokens, each with the algorithm and with those tokens' [`Token::is_signed`].
+    /// The keys that have verified tokens. Each has the algorithm, and the flag [`Token::is_signed`] that all those
+    /// tokens share. Clearing the flag invalidates them when the key is withdrawn.
     signers: Vec<(Key, Algorithm, Arc<AtomicBool>)>,
+    /// The cache of verified tokens, by the hash of the token's text.
     verified: BTreeMap<KeyHash, Arc<Token>>,
 }
 
@@ -190,10 +192,10 @@ impl Tokens {
         };
         let verified = self.verify_with(&keys, token).map_err(|error| self.refusal(&keys, token, &error))?;
         let mut state = self.state();
-        if state.verified.len() >= REMEMBERED {
+        if state.verified.len() >= CACHED_TOKENS_MAX {
             state.verified.retain(|_, known| known.expires > now);
         }
-        if state.verified.len() >= REMEMBERED {
+        if state.verified.len() >= CACHED_TOKENS_MAX {
             state.verified.clear();
         }
         // The keys may have been replaced during the verification.

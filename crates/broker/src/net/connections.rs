@@ -31,7 +31,7 @@ use tracing::debug;
 
 use self::address_list::AddressLists;
 use self::http1::HeadLimit;
-use self::slots::Place;
+use self::slots::Slot;
 use super::tls::clients::CertificateHolder;
 use crate::platform::limits::{PREFACE_TIME, STREAM_STALL};
 
@@ -74,9 +74,11 @@ pub struct Connection {
     certificate: PeerCertificate,
     /// The cluster node that the certificate belongs to, once identified.
     node: Arc<OnceLock<NodeId>>,
-    looked_at: Arc<OnceLock<()>>,
+    /// Set by the first call of [`Connection::is_first_check`].
+    first_check: Arc<OnceLock<()>>,
+    /// The caller that the certificate names. It is parsed on first use.
     client: Arc<OnceLock<Option<CertificateHolder>>>,
-    /// Ends the connection. Cancelled when it has ended.
+    /// Cancelling this token closes the connection. It is also cancelled when the connection ends for another reason.
     end: CancellationToken,
     activity: Arc<Mutex<OpenRequests>>,
     /// The connection quotas that this connection counts against.
@@ -90,8 +92,9 @@ struct OpenRequests {
     /// How many of the open requests are subscriber streams.
     subscribers: u32,
     next_request: u64,
-    /// Request bodies that have begun, and that have ended. They may outlast their responses.
+    /// The numbers of request bodies that have begun and that have ended. A body may outlast its response.
     bodies: (u64, u64),
+    /// When the last request ended, which is the start of the idle time.
     last_end: Instant,
     /// Per request, since when its last response chunk has been waiting to be sent. The entry is removed when the
     /// connection polls for more.
@@ -131,14 +134,14 @@ impl Connection {
             response_queued,
         };
         let node = Arc::default();
-        let looked_at = Arc::default();
+        let first_check = Arc::default();
         let client = Arc::default();
         Self {
             number: LAST_NUMBER.fetch_add(1, Ordering::Relaxed) + 1,
             from,
             certificate,
             node,
-            looked_at,
+            first_check,
             client,
             end,
             activity: Arc::new(Mutex::new(activity)),
@@ -190,9 +193,9 @@ impl Connection {
         self.node.get().copied()
     }
 
-    /// Returns true on the first call only.
+    /// Returns true only on the first call for this connection, so that the caller can start one task per connection.
     pub(crate) fn is_first_check(&self) -> bool {
-        self.looked_at.set(()).is_ok()
+        self.first_check.set(()).is_ok()
     }
 
     pub(crate) fn set_node(&self, node: NodeId) {
@@ -205,8 +208,8 @@ impl Connection {
         self.end.cancel();
     }
 
-    /// Begins a request; `None` if `most` are open already. Calls and streams are counted separately, so that a client
-    /// with many streams can still acknowledge and publish.
+    /// Begins a request, or returns `None` if `most` of its kind are open already. Calls and streams are counted
+    /// separately, so that a client with many streams can still acknowledge and publish.
     pub fn begin(&self, most: u32, kind: RequestKind) -> Option<OpenRequest> {
         let mut activity = self.activity.lock();
         let is_stream = kind != RequestKind::Call;
@@ -318,22 +321,24 @@ pub struct Guarded {
     head: HeadLimit,
     address_lists: AddressLists,
     next_check: Pin<Box<Sleep>>,
-    /// When this side was closed. `next_check` then is the end of the wait for the other side.
+    /// When this side of the connection was closed. From then on, `next_check` ends the wait for the client to close
+    /// its side.
     closed_at: Option<Instant>,
+    /// Completes when the connection must be closed at once.
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
     _ended: DropGuard,
-    place: Place,
+    slot: Slot,
 }
 
 impl Guarded {
     /// Adds 1 to a gauge until the connection ends.
     #[must_use]
     pub fn counted_in(mut self, gauge: &prometheus::IntGauge) -> Self {
-        self.place.count_in(gauge);
+        self.slot.count_in(gauge);
         self
     }
 
-    fn new(accepted: Accepted, place: Place, limits: ConnectionLimits, cut: CancellationToken) -> Self {
+    fn new(accepted: Accepted, slot: Slot, limits: ConnectionLimits, cut: CancellationToken) -> Self {
         let Accepted { io, from, certificate } = accepted;
         let opened_at = Instant::now();
         Self {
@@ -349,10 +354,11 @@ impl Guarded {
             closed_at: None,
             _ended: cut.clone().drop_guard(),
             cut: Box::pin(cut.cancelled_owned()),
-            place,
+            slot,
         }
     }
 
+    /// Completes with the reason once the connection must be closed, because it was cancelled or a timeout has passed.
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         if self.cut.as_mut().poll(cx).is_ready() {
             return Poll::Ready(io::ErrorKind::ConnectionAborted.into());
@@ -375,7 +381,8 @@ impl Guarded {
 }
 
 impl Guarded {
-    /// Reads no further than the limit of a request's head.
+    /// Reads from a connection that may speak HTTP/1. While a request's line and headers arrive, it reads no more than
+    /// their size limit.
     fn poll_read_http1(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         match self.head.left() {

@@ -1,7 +1,8 @@
 //! Encodes and decodes the messages of streams (ADR 0110). tonic would keep each stream's buffer at the size of its
 //! largest message, which no budget counts.
 //!
-//! tonic still routes the call and handles its headers. The body goes past it, as an extension of the response.
+//! tonic still routes the call and handles its headers. The body bypasses it: it travels in an extension of the
+//! response, and the listener puts it back with [`attach_body`].
 
 mod chunks;
 
@@ -122,11 +123,11 @@ impl<A: Message> http_body::Body for Encoded<A> {
     }
 }
 
-/// The extension of a request whose responses [`Decoded`] reads.
+/// Marks a request whose response body must bypass tonic, so that [`Decoded`] can read it.
 #[derive(Clone, Copy)]
 pub(crate) struct DetachBody;
 
-/// A request to another node whose responses [`Decoded`] reads.
+/// Builds a request to another node, and marks it so that [`Decoded`] can read its responses.
 pub(crate) fn for_decoding<Q>(request: Q) -> Request<Q> {
     let mut request = Request::new(request);
     request.extensions_mut().insert(DetachBody);
@@ -142,7 +143,7 @@ pub(crate) fn detach_body(mut response: http::Response<Body>) -> http::Response<
 
 /// The responses of another node to a request from [`for_decoding`].
 pub(crate) struct Decoded<A> {
-    /// `None` after the stream's end.
+    /// The response's body, or `None` once the stream has ended.
     body: Option<Body>,
     frames: Frames,
     message: PhantomData<fn() -> A>,
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_status_ends_a_stream_cleanly() {
+    async fn a_stream_that_ends_without_a_grpc_status_gives_an_error() {
         assert!(decoded(body(stream::empty())).next().await.is_none());
         assert_eq!(decoded(Body::empty()).next().await.unwrap().unwrap_err().code(), Code::Unknown);
     }

@@ -63,8 +63,8 @@ pub(crate) fn name(node: NodeId) -> String {
 pub(crate) struct NodeTls {
     /// Verifies client certificates when the client listener uses the node's certificate.
     clients: Arc<ClientAuthorities>,
-    /// `None`: the node has no certificate.
-    configured: RwLock<Option<Configured>>,
+    /// The TLS configuration with the node's certificate, or `None` while it has none.
+    configured: RwLock<Option<TlsWithCertificate>>,
     requirements: Mutex<Requirements>,
 }
 
@@ -82,7 +82,7 @@ struct Requirements {
 }
 
 #[derive(Clone)]
-struct Configured {
+struct TlsWithCertificate {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
     /// The node's certificate, as clients are shown it.
@@ -114,7 +114,7 @@ impl NodeTls {
 
         let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
         let client = client.with_root_certificates(roots).with_client_auth_cert(chain, key())?;
-        let configured = Configured { acceptor: server, connector: connector(client), clients };
+        let configured = TlsWithCertificate { acceptor: server, connector: connector(client), clients };
         *self.configured.write() = Some(configured);
         Ok(())
     }
@@ -167,12 +167,12 @@ impl NodeTls {
         Listener { incoming: listener.incoming.map(secure).boxed(), ..listener }
     }
 
-    /// Connects to other nodes; `None`: this one has no certificate.
+    /// The connector for TLS connections to other nodes, or `None` if this node has no certificate.
     pub(crate) fn connector(&self) -> Option<TlsConnector> {
         self.configured().map(|configured| configured.connector)
     }
 
-    fn configured(&self) -> Option<Configured> {
+    fn configured(&self) -> Option<TlsWithCertificate> {
         self.configured.read().clone()
     }
 

@@ -79,7 +79,7 @@ pub(crate) struct Secured {
 }
 
 enum State {
-    /// No byte has arrived yet. `None` only during the transition to the next state.
+    /// No byte has arrived yet. The content is `None` only while it is moved to the next state.
     Silent(Option<(BoxIo, Option<TlsAcceptor>)>),
     Handshake(Box<Accept<PeekedStream>>),
     Tls(Box<TlsStream<PeekedStream>>),
@@ -100,6 +100,7 @@ impl Secured {
         Accepted { io: Box::new(Self { state, certificate: Arc::clone(&certificate), end }), from, certificate }
     }
 
+    /// Reads the first byte, finishes the TLS handshake if there is one, and returns the stream for the application.
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Io>>> {
         loop {
             self.state = match &mut self.state {
@@ -128,6 +129,7 @@ impl Secured {
                 State::Tls(_) | State::Plain(_) => break,
             };
         }
+
         match &mut self.state {
             State::Tls(stream) => Poll::Ready(Ok(Pin::new(&mut **stream))),
             State::Plain(stream) => Poll::Ready(Ok(Pin::new(stream))),
@@ -184,7 +186,7 @@ impl AsyncWrite for Secured {
 struct PeekedStream {
     first: Option<u8>,
     io: BoxIo,
-    /// Only below TLS.
+    /// The read buffer. Only a connection that begins with a TLS handshake has one.
     ahead: Option<ReadAhead>,
 }
 

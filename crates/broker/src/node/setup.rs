@@ -217,6 +217,7 @@ struct Startup<'a> {
 }
 
 impl Startup<'_> {
+    /// Starts the tasks that stop the node if its directory is an older copy, or if its storage or a Raft group fails.
     fn watch_for_failures(&self, storage: &Storage, history: StoreHistory) {
         self.tasks.spawn_once("older_copy_watch", self.alarm.clone().raise_on(older_copy::found(history)));
         let storage = storage.clone();
@@ -273,6 +274,7 @@ impl Startup<'_> {
             metadata.replica_on(node)
         };
         let Some(own) = own else { return Ok(None) };
+
         let is_new = metadata.moves == 0 && placement.contains(&own);
         // A node that knows of no cluster must ask the other initial voters before it bootstraps one.
         let bootstraps = is_new && metadata.replicas.is_empty();
@@ -293,6 +295,7 @@ impl Startup<'_> {
             }
             opened => opened?,
         };
+
         reconcile::follow_leadership(self.tasks, self.cluster, &group);
         if bootstraps {
             self.tasks

@@ -49,7 +49,7 @@ impl QuotaAllocator {
         internal::ShareQuotasResponse { shares, used }
     }
 
-    /// One node's share, and the total use of all nodes.
+    /// Returns the part of a quota that `node` may use, and how much of the quota all nodes use together.
     fn share(&self, scope: &QuotaScope, quota: &Quota, node: NodeId, up: &[NodeId], nodes: u64) -> (Quota, Quota) {
         let total = Quota::of(|resource| {
             // Ignores nodes that are down: other nodes lead their partitions now.
@@ -57,6 +57,8 @@ impl QuotaAllocator {
             let used = reports.filter_map(|(_, report)| report.uses.get(scope));
             used.fold(0, |sum, (used, _)| sum.saturating_add(used.get(resource)))
         });
+
+        // A rate is divided among the nodes that are up, according to their demand.
         let place = up.iter().position(|other| *other == node);
         let rate = |resource| {
             // A node that hasn't reported takes an equal share.
@@ -68,6 +70,8 @@ impl QuotaAllocator {
             let shares = divide(quota.get(resource), &up.iter().map(wanted).collect::<Vec<u64>>());
             place.and_then(|place| shares.get(place).copied()).unwrap_or(equal)
         };
+
+        // A node keeps its connections, and gets an equal part of the unused ones. Other limits aren't divided.
         let share = Quota::of(|resource| match resource {
             Resource::In | Resource::Out | Resource::Requests => rate(resource),
             Resource::Connections => {

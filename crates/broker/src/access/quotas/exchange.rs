@@ -19,16 +19,16 @@ use crate::routing::cluster::{Cluster, METADATA_GROUP};
 use crate::routing::peers::Traffic;
 
 /// How often the shares are recomputed.
-const EVERY: Duration = Duration::from_secs(1);
+const EXCHANGE_PERIOD: Duration = Duration::from_secs(1);
 
 /// How long the last shares stay valid without an answer. After that, every node falls back to an equal share.
-const SHARE_TIME: Duration = Duration::from_secs(5);
+const SHARES_VALID_FOR: Duration = Duration::from_secs(5);
 
 /// The times of this node's last exchanges.
 struct Exchanges {
     /// When the node last sent its usage.
     sent_at: Instant,
-    /// When it last got its shares.
+    /// When the node last got its shares from the metadata leader.
     answered_at: Instant,
     /// Since when each exchange has failed for another reason than a change of leader.
     failing_since: Option<Instant>,
@@ -41,12 +41,12 @@ impl Default for Exchanges {
 }
 
 impl Exchanges {
-    /// Reports the result of an exchange. A failure counts only once it has lasted for [`SHARE_TIME`]: until then the
-    /// last shares are valid, and a leader that has just died may not have been noticed yet.
+    /// Reports the result of an exchange. A failure counts only once it has lasted for [`SHARES_VALID_FOR`]: until then
+    /// the last shares are valid, and a leader that has just died may not have been noticed yet.
     fn note<T>(&mut self, result: &Result<T, ApiError>) {
         if !result.as_ref().is_err_and(is_failure) {
             self.failing_since = None;
-        } else if self.failing_since.get_or_insert_with(Instant::now).elapsed() < SHARE_TIME {
+        } else if self.failing_since.get_or_insert_with(Instant::now).elapsed() < SHARES_VALID_FOR {
             return;
         }
         report("", result);
@@ -55,7 +55,7 @@ impl Exchanges {
 
 pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>, access: &Arc<AccessControl>) {
     let context = (Arc::clone(cluster), Arc::clone(access));
-    tasks.repeat("quota_shares", EVERY, context, |(cluster, access), exchanges| {
+    tasks.repeat("quota_shares", EXCHANGE_PERIOD, context, |(cluster, access), exchanges| {
         Box::pin(exchange(cluster, access, exchanges))
     });
 }
@@ -65,7 +65,7 @@ async fn exchange(cluster: &Cluster, access: &AccessControl, exchanges: &mut Exc
     let map = cluster.map.current();
     if map.access.quotas.is_empty() {
         exchanges.note(&Ok(()));
-        return Next::after(EVERY);
+        return Next::after(EXCHANGE_PERIOD);
     }
 
     let stored = stored(cluster, &map);
@@ -79,10 +79,10 @@ async fn exchange(cluster: &Cluster, access: &AccessControl, exchanges: &mut Exc
             access.quotas.take(&map, &shares);
             exchanges.answered_at = Instant::now();
         }
-        Err(_) if exchanges.answered_at.elapsed() > SHARE_TIME => access.quotas.share_equally(&map),
+        Err(_) if exchanges.answered_at.elapsed() > SHARES_VALID_FOR => access.quotas.share_equally(&map),
         Err(_) => {}
     }
-    Next::after(EVERY)
+    Next::after(EXCHANGE_PERIOD)
 }
 
 async fn ask(
@@ -148,7 +148,7 @@ mod tests {
     use crate::platform::failure::FailureSignal;
     use crate::platform::metrics::Metrics;
 
-    /// The result of an exchange, by its number.
+    /// Returns the result of the exchange with the given number.
     type Answers = fn(u32) -> Result<(), ApiError>;
 
     fn timed_out(is_leader_up: bool) -> Result<(), ApiError> {
@@ -163,7 +163,7 @@ mod tests {
             let mut exchanges = Exchanges::default();
             for number in 0..60 {
                 exchanges.note(&answers(number));
-                sleep(EVERY).await;
+                sleep(EXCHANGE_PERIOD).await;
             }
         });
         tasks.ended().await;

@@ -25,7 +25,7 @@ pub(super) struct State {
     pub(super) connections: u64,
     /// How many connections this node may have.
     pub(super) connections_max: u64,
-    /// Use of all nodes together.
+    /// How much all nodes use together, as the metadata leader last reported it.
     pub(super) total: Quota,
 }
 
@@ -35,8 +35,9 @@ pub(super) struct Rate {
     share: f64,
     /// Units available now. A negative balance is a debt.
     balance: f64,
+    /// When the balance was last brought up to date.
     settled: Instant,
-    /// Units since the last report.
+    /// The units used since this node last reported its usage to the metadata leader.
     pub(super) used: u64,
     /// Whether a caller was throttled since the last report.
     pub(super) is_short: bool,
@@ -48,6 +49,7 @@ impl Rate {
         Self { share, balance: share, settled: Instant::now(), used: 0, is_short: false }
     }
 
+    /// Adds the units that were earned since the last call. The balance never exceeds one second's share.
     fn settle(&mut self) {
         let now = Instant::now();
         let earned = self.share * now.duration_since(self.settled).as_secs_f64();
@@ -100,13 +102,14 @@ impl Meter {
         self.state.lock()
     }
 
+    /// The time until a resource may be used again. Returns `None` if it may be used now.
     pub(super) fn debt(&self, resource: Resource) -> Option<Duration> {
         let mut state = self.lock();
         let is_limited = state.quota.get(resource) > 0;
         state.rate(resource).filter(|_| is_limited)?.debt()
     }
 
-    /// How much may be used within a second; `None`: there is no limit.
+    /// How much of a resource may be used within the next second. Returns `None` if the quota doesn't limit it.
     pub(super) fn room(&self, resource: Resource) -> Option<u64> {
         let mut state = self.lock();
         let is_limited = state.quota.get(resource) > 0;
@@ -129,7 +132,7 @@ impl State {
         Resource::RATES.iter().position(|rate| *rate == resource).and_then(|rate| self.rates.get_mut(rate))
     }
 
-    /// Counts what was used, and charges it if there is a limit.
+    /// Counts an amount for the usage report, and takes it from the balance if the quota limits the resource.
     pub(super) fn charge(&mut self, resource: Resource, amount: u64) {
         let is_limited = self.quota.get(resource) > 0;
         if let Some(rate) = self.rate(resource) {

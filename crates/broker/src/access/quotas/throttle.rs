@@ -14,7 +14,7 @@ use super::meter::Meter;
 /// The longest pause after one request.
 pub(super) const THROTTLE_MAX: Duration = Duration::from_secs(30);
 
-/// The debts that one connection has added to.
+/// The quotas that one connection has overdrawn. The connection pauses until their debts are paid.
 #[derive(Default)]
 pub(crate) struct Throttle(Mutex<Vec<Debt>>);
 
@@ -34,7 +34,8 @@ impl Throttle {
         debts.push(Debt { meter: Arc::clone(meter), resource, until: Instant::now() + delay.min(THROTTLE_MAX) });
     }
 
-    /// The rest of the pause. It may end earlier, if the node gets a larger share or the quota is raised.
+    /// How much longer the connection must pause. The pause may end earlier, if the node gets a larger share or the
+    /// quota is raised.
     pub(crate) fn remaining(&self) -> Duration {
         let mut debts = self.0.lock();
         let mut longest = Duration::ZERO;

@@ -70,10 +70,10 @@ impl Key {
 }
 
 /// The content of a file or URL, and the keys in it.
-type Found = (Vec<u8>, Vec<Key>);
+type LoadedKeys = (Vec<u8>, Vec<Key>);
 
 /// Loads the identity provider's current keys.
-pub(super) async fn load(keys: &JwtKeys) -> Result<Found, JwtKeysError> {
+pub(super) async fn load(keys: &JwtKeys) -> Result<LoadedKeys, JwtKeysError> {
     let found = match keys {
         JwtKeys::File(path) => {
             let path = path.clone();
@@ -84,7 +84,7 @@ pub(super) async fn load(keys: &JwtKeys) -> Result<Found, JwtKeysError> {
     found.map_err(|why| JwtKeysError { keys: keys.clone(), why })
 }
 
-async fn download(url: &str) -> Result<Found, String> {
+async fn download(url: &str) -> Result<LoadedKeys, String> {
     let authorities = spawn_blocking(system_authorities).await.map_err(|error| error.to_string())?;
     let text = fetch(url, authorities).await?;
     let keys = parse(&text)?;
@@ -92,7 +92,7 @@ async fn download(url: &str) -> Result<Found, String> {
 }
 
 /// The keys in a file.
-pub(super) fn read(path: &Path) -> Result<Found, String> {
+pub(super) fn read(path: &Path) -> Result<LoadedKeys, String> {
     let text = std::fs::read(path).map_err(|error| format!("can't be read: {error}"))?;
     let keys = parse(&text)?;
     Ok((text, keys))

@@ -25,11 +25,12 @@ const FETCH_PAUSE: Duration = Duration::from_secs(5);
 /// How long a request waits for new keys.
 const WAIT_MAX: Duration = Duration::from_secs(8);
 
-/// How many requests wait for new keys at once. Each counts towards `limits.requests`.
+/// The most requests that may wait for new keys at once. Each also counts towards `limits.requests`.
 pub(super) const WAITING_MAX: usize = 128;
 
 /// Coordinates the task that loads keys with the requests that wait for it.
 pub(super) struct Reloads {
+    /// Tells the loading task that a request waits for new keys.
     wanted: Notify,
     loads: watch::Sender<Loads>,
     waiting: Semaphore,
@@ -78,7 +79,8 @@ impl PendingToken {
         Self { tokens: Arc::clone(tokens), token: token.into(), why: why.into() }
     }
 
-    /// Reloads the keys, and verifies the token again. The token is refused only by keys that are newer than this call.
+    /// Reloads the keys, and verifies the token again. The token is finally refused only if keys that were loaded after
+    /// this call began don't verify it either.
     pub async fn verify(&self) -> VerifiedToken {
         let verified = timeout(WAIT_MAX, self.verify_after_load()).await.ok().flatten();
         verified.unwrap_or_else(|| {
@@ -88,7 +90,8 @@ impl PendingToken {
         })
     }
 
-    /// `None` if no newer keys are available.
+    /// Waits for the next load of the keys, and verifies the token. Returns `None` if loading fails, or if too many
+    /// requests wait already.
     async fn verify_after_load(&self) -> Option<VerifiedToken> {
         let reloads = &self.tokens.reloads;
         let _waiting = reloads.waiting.try_acquire().ok()?;

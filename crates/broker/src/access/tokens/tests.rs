@@ -208,7 +208,7 @@ fn a_token_stays_valid_until_its_own_key_is_withdrawn() {
     let named = |signer: &Signer, id: &str| signer.jwk(&json!({"kid": id}));
     let tokens = tokens(directory.path(), &set(&[named(&old, "a"), named(&old, "b")])).unwrap();
     let open = ["a", "b"].map(|id| tokens.verify(&old.sign(id, &claims())).unwrap());
-    // Members of the old key change, and the set gets keys that this version can't use.
+    // The old key's JSON gets other fields, and the set gets keys that this version can't use.
     let changed = old.jwk(&json!({"kid": "a", "alg": "ES256", "x5t": "AA"}));
     let unusable = [json!({"kty": "AKP", "alg": "ML-DSA-65", "pub": "AA"}), json!({"kty": "EC", "kid": 7})];
     install(&tokens, &set(&[&unusable[..], &[named(&new, "c"), changed]].concat()));

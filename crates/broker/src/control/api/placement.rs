@@ -115,7 +115,7 @@ impl Session {
         let moves = steps.into_iter().filter_map(|step| {
             let (group, join, leave, leadership_only) = match step {
                 ReplicaCommand::Move { group, join, leave } => (group, join, leave, false),
-                // The preferred zone would take the leadership back.
+                // With a configured zone for leaders, the leadership would soon return there, so the step isn't shown.
                 ReplicaCommand::Prefer { .. } if map.leader_zone().is_some() => return None,
                 ReplicaCommand::Prefer { group, node } => (group, Some(node), None, true),
                 _ => return None,

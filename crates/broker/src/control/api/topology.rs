@@ -32,9 +32,11 @@ impl Session {
         let topic = self.cluster.topic(&topic).await?.id;
         let partition = self.cluster.partition(topic, partition).await?;
         let target = target(&partition, target_node_id)?;
+
         let to = target.map_or_else(|| "another replica".to_owned(), |replica| format!("node {}", replica.node));
         let detail = format!("partition {} to {to}", partition.id.index);
         self.audit_frequent("replicas.transfer_leader", partition.topic.as_str(), detail).await;
+
         let ask = |leader: Leader| async {
             match leader {
                 Leader::Local(group) => {
@@ -54,8 +56,9 @@ impl Session {
         };
         let leader = self.cluster.ask_leader(&partition, Routing::Forward, deadline, Executed::Maybe, ask).await?;
         let node = partition.replicas.iter().find(|replica| replica.id == leader).map(|it| it.node);
-        // An explicit target becomes the preferred leader. One that was chosen automatically returns the leadership
-        // later.
+
+        // A target that the caller has named becomes the preferred leader. Otherwise the preference stays, and the
+        // leadership later returns to the preferred replica.
         if let Some(node) = node.filter(|_| target.is_some()) {
             let prefer = ReplicaCommand::Prefer { group: partition.group, node };
             self.change(&MetaCommand::Replicas(prefer), deadline).await?;

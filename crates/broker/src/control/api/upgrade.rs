@@ -56,7 +56,7 @@ impl Session {
     }
 }
 
-/// Fails if any node is an obstacle. `why` continues a sentence about them.
+/// Fails if any node keeps the upgrade from being finished. The error lists those nodes, followed by the text `why`.
 fn refuse(nodes: &[v1::NodeStatus], is_obstacle: impl Fn(&v1::NodeStatus) -> bool, why: &str) -> Result<(), ApiError> {
     let ids =
         Vec::from_iter(nodes.iter().filter(|node| is_obstacle(node)).map(|node| node.node_id.to_string())).join(",");

@@ -14,9 +14,9 @@ use crate::routing::status::delete_diverged_copies;
 use crate::session::Session;
 use crate::session::operations::unary_operations;
 
-/// A call begins no further step after this time.
+/// After this time, a call begins no further comparison step, and returns a page token with which the client continues.
 const WORK_TIME: Duration = Duration::from_secs(2);
-/// A page token has three numbers, and one per unchecked replica.
+/// The size limit of a page token, which has three numbers, and one more for each replica that couldn't be checked.
 const TOKEN_BYTES_MAX: usize = 256;
 
 unary_operations! {
@@ -79,7 +79,8 @@ impl Session {
         Ok(response)
     }
 
-    /// Has a replica take the next step. The leader is preferred, because it has applied the most entries.
+    /// Has a replica take the next step of a comparison. The leader is preferred, because it has applied the most
+    /// entries. A replica that fails to take the step is recorded as unchecked.
     async fn compare(&self, state: &PartitionState, mut so_far: Comparison) -> Comparison {
         let leader = self.cluster.router.leader(state.group).map(|leader| leader.node);
         let checked = state.replicas.iter().filter(|it| !so_far.unchecked_node_ids.contains(&it.node.get()));
@@ -112,12 +113,13 @@ impl Session {
     }
 }
 
+/// Encodes the page token with which a later call resumes the comparison of this Raft group.
 fn token(state: &PartitionState, so_far: &Comparison) -> String {
     let position = [state.group.get(), so_far.next_index, so_far.end_index];
     Vec::from_iter(position.iter().chain(&so_far.unchecked_node_ids).map(u64::to_string)).join(".")
 }
 
-/// Returns the id of the next group, and its comparison so far.
+/// Decodes a page token into the id of the Raft group to continue with, and its comparison so far.
 fn parse_token(token: &str) -> Option<(u64, Comparison)> {
     if token.is_empty() {
         return Some(Default::default());

@@ -193,6 +193,7 @@ mod tests {
         };
         let ours = cluster();
         let other = cluster();
+
         let talk = async |client: &Arc<NodeTls>, server: &Arc<NodeTls>, number: u64| {
             let (near, far) = tokio::io::duplex(1 << 16);
             let incoming = stream::iter([Ok(Accepted::new(Box::new(far), None))]).boxed();
@@ -208,6 +209,7 @@ mod tests {
             io.flush().await?;
             serving.await.unwrap()
         };
+
         let first = node(1, &ours);
         let second = node(2, &ours);
         let foreign = node(2, &other);

@@ -18,7 +18,7 @@ use crate::routing::cluster::Cluster;
 use crate::routing::map::jittered;
 use crate::routing::peers::Traffic;
 
-/// Limits of the backoff between polls of the other initial voters.
+/// The shortest and the longest pause between two polls of the other initial voters.
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -33,7 +33,8 @@ pub(crate) async fn agree(cluster: Arc<Cluster>, metadata: RaftGroup, initial_vo
         if metadata.has_entries() || cluster.map.current().version > 0 {
             return;
         }
-        // A candidate that has only the first entry knows no cluster, and may have died since.
+        // A voter that has asked for votes with only the first log entry knows of no earlier cluster. That counts as
+        // its answer, because it may have died since.
         let candidate = initial_voters.iter().find(|voter| Some(voter.id) == metadata.first_candidate());
         unconfirmed.retain(|node| candidate.is_none_or(|it| it.node != *node));
         let is_led = metadata.leadership().leader.is_some_and(|leader| cluster.is_up(leader.node));
@@ -53,7 +54,7 @@ pub(crate) async fn agree(cluster: Arc<Cluster>, metadata: RaftGroup, initial_vo
     cluster.router.groups().create(metadata, initial_voters);
 }
 
-/// The version of the cluster map that another node has; 0: it knows of no cluster.
+/// Asks another node for the version of its cluster map. The version is 0 if that node knows of no cluster.
 async fn map_version(cluster: &Cluster, node: NodeId) -> Option<u64> {
     let asked = cluster.peers.client(node, Traffic::Control)?.watch_leaders(WatchLeadersRequest::default()).await;
     Some(asked.ok()?.into_inner().message().await.ok()??.map_version)

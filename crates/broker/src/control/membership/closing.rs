@@ -113,6 +113,7 @@ impl AdminKey {
                 }
             }
         }
+
         let map = cluster.map.current();
         if is_open_and_in_use(&map) {
             return Err(AdminKeyError { file: self.file, why: OPEN.to_owned() });
@@ -121,6 +122,8 @@ impl AdminKey {
             let why = "contains another key than that of the other founding nodes, which alone counts: copy theirs";
             warn!("{}", AdminKeyError { file: self.file.clone(), why: why.to_owned() });
         }
+
+        // Clients can connect with TLS only once this node has its certificate.
         if cluster.env.has_tls() {
             let node = cluster.node;
             let certified = maps.wait_for(|map| map.access.certificates.has(node)).await;
@@ -135,7 +138,8 @@ impl AdminKey {
         Ok(())
     }
 
-    /// Returns the next change towards the `closed` mode. `None`: that mode is set, or the cluster isn't new.
+    /// Returns the next change towards the `closed` mode: the administrator's key, its grant, and then the mode itself.
+    /// Returns `None` if the cluster is closed already, or isn't new.
     fn next(&self, map: &ClusterMap, time_ms: u64) -> Option<AccessChange> {
         let access = &map.access;
         if access.mode == AccessMode::Closed || !is_new(map) {
@@ -183,6 +187,7 @@ fn is_new(map: &ClusterMap) -> bool {
     map.access.certificates.authority.is_empty() && map.topics.is_empty()
 }
 
+/// Extracts the API key from the content of a key file. The error never shows that content.
 pub(super) fn parse(text: &[u8]) -> Result<String, String> {
     let text = pem::text(text);
     let key = text.trim();

@@ -20,6 +20,7 @@ use crate::routing::map::jittered;
 pub(crate) struct Credentials {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) storage: Storage,
+    /// The node's saved key and certificate, or `None` if it has no key yet.
     pub(crate) own: Option<NodeCredentials>,
 }
 
@@ -58,6 +59,7 @@ impl Credentials {
         if !is_wanted || !map.nodes.contains_key(&node) {
             return Ok(());
         }
+
         let mut own = match &self.own {
             Some(own) => own.clone(),
             None => {
@@ -65,6 +67,7 @@ impl Credentials {
                 self.keep(NodeCredentials { key, public_key, ..NodeCredentials::default() }).await?
             }
         };
+
         let known = certificates.nodes.get(&node).filter(|known| known.public_key == own.public_key);
         let command = match known {
             None => CertificateCommand::Request { node, public_key: own.public_key },

@@ -21,7 +21,7 @@ const PREFIX: &str = "qi1_";
 
 /// The token that an operator gives to a new node.
 pub(crate) struct Invitation {
-    /// The cluster stores only the hash of this secret.
+    /// The secret that admits one node. The cluster stores only its hash.
     pub(crate) secret: String,
     /// The certificate of the cluster's authority (DER).
     pub(crate) authority: Vec<u8>,

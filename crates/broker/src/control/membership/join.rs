@@ -276,6 +276,7 @@ async fn ask(
     // For a node with a certificate, `CertificateRequired` only means that a TLS connection failed.
     let is_final =
         |reason: &Reason| is_final(*reason) && !(*reason == Reason::CertificateRequired && tls.has_certificate());
+
     let wait_limit = if request.has_joined() { PEER_CALL_TIMEOUT } else { JOIN_TIME };
     let give_up_at = Instant::now() + wait_limit;
     let mut pauses = Pauses::new(RETRY_PAUSE);

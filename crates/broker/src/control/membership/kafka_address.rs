@@ -1,4 +1,5 @@
-//! Records this node's `node.kafka_address` in the cluster map. A registration can't carry it: its format is released.
+//! Records this node's `node.kafka_address` in the cluster map. This takes a command of its own, because the format of
+//! a registration is released, and can't get another field.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use crate::platform::limits::{PEER_CALL_TIMEOUT, RETRY_PAUSE};
 use crate::routing::cluster::Cluster;
 use crate::routing::map::jittered;
 
-/// Sets or removes the address whenever the map has another one, once all nodes know the command.
+/// Sets or removes this node's address whenever the map differs from `address`. Waits until all nodes know the command.
 pub(crate) async fn publish(cluster: Arc<Cluster>, address: Option<String>) {
     let node = cluster.node;
     let mut maps = cluster.map.watch();

@@ -16,10 +16,11 @@ pub(crate) async fn check(storage: &Storage, config: &Settings) -> Result<(), Id
     refuse_older_copy(StoreHistory::recorded_older_copy(storage).await?, config)
 }
 
-/// Checks the finding that a data directory has recorded, if any.
+/// Checks whether a node may start. `finding` is the reason why an earlier run took the data directory for an older
+/// copy, if it did.
 ///
 /// # Errors
-/// [`IdentityError::OlderCopy`] if there is one, unless the settings accept it.
+/// [`IdentityError::OlderCopy`] if there is such a finding, unless the settings accept older data.
 pub fn refuse_older_copy(finding: Option<String>, config: &Settings) -> Result<(), IdentityError> {
     match finding {
         Some(why) if !config.cluster.accept_older_data => Err(IdentityError::OlderCopy(format!("{why}. {ADVICE}"))),

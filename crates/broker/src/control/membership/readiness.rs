@@ -28,7 +28,7 @@ struct Progress {
     registered: Option<u64>,
     /// Version of the map that the local groups were last reconciled with.
     reconciled: u64,
-    /// The node hears from less than a majority of the metadata group.
+    /// Whether the node hears from less than a majority of the metadata group.
     lacks_majority: bool,
     has_slow_disk: bool,
 }

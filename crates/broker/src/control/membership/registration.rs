@@ -26,7 +26,8 @@ use crate::routing::cluster::{Cluster, METADATA_GROUP};
 use crate::routing::map::{ask, jittered};
 use crate::routing::peers::Traffic;
 
-/// How long a new cluster waits for the registration of an older founder, once its metadata has a leader.
+/// How long a node of a new cluster lets an initial voter with an older version register first. The time starts when
+/// the metadata group has a leader.
 const OLDER_FOUNDER_WAIT: Duration = Duration::from_secs(10);
 
 /// The id and details with which a node registers.
@@ -55,6 +56,7 @@ pub(crate) async fn register(cluster: Arc<Cluster>, node: Registrant) -> Result<
     Ok(version)
 }
 
+/// Repeats the registration until the cluster accepts it, or refuses it for good.
 async fn register_until_answered(cluster: &Cluster, node: &Registrant) -> Result<u64, NodeFailure> {
     let mut pauses = Pauses::new(RETRY_PAUSE);
     let mut led_since = None;
@@ -86,8 +88,8 @@ async fn register_until_answered(cluster: &Cluster, node: &Registrant) -> Result
     }
 }
 
-/// Completes only if an older founder has to register first. The first registration sets a new cluster's feature level,
-/// and the cluster then refuses older nodes.
+/// Completes only if an initial voter with an older version has to register first. The first registration sets a new
+/// cluster's feature level, and the cluster then refuses older nodes.
 async fn older_founder_found(cluster: &Cluster) {
     cluster.router.groups().older_peer_connected().await;
     if !cluster.map.current().nodes.is_empty() {
@@ -100,15 +102,17 @@ async fn register_once(cluster: &Cluster, node: &Registrant) -> Result<u64, ApiE
     if cluster.router.groups().get(GroupId::METADATA).is_some() {
         attempt = propose(cluster, node.clone()).await;
     }
-    // After an address change the leader can't reach this replica, which then never learns of it. Ask the voters.
+    // After this node's address has changed, the leader can't reach the local replica, which then never learns who
+    // leads. So the other voters are asked to propose the registration.
     if attempt.as_ref().is_err_and(|error| !is_final(error.reason())) {
         attempt = ask_voters(cluster, node).await;
     }
     attempt
 }
 
-/// Announces a new address to all nodes: the majority that has to record it may need this node, and a voter that the
-/// cluster map doesn't list yet. Repeats, because a newer map with the old address undoes an announcement.
+/// Keeps announcing this node's new address to all nodes. The majority that has to record the address may need this
+/// node's vote, so the others must reach it first. The announcement is repeated, because a newer map with the old
+/// address undoes it.
 async fn keep_announcing(cluster: &Cluster, node: &Registrant) -> Infallible {
     loop {
         announce(cluster, node).await;
@@ -116,7 +120,7 @@ async fn keep_announcing(cluster: &Cluster, node: &Registrant) -> Infallible {
     }
 }
 
-/// Sends this node's address to all others. They may be unable to look it up, if it alone holds the metadata.
+/// Sends this node's address to all other nodes. They can't look it up if this node has the only metadata replica.
 async fn announce(cluster: &Cluster, node: &Registrant) {
     let map = cluster.map.current();
     let others = map.nodes.keys().filter(|other| **other != node.id).map(|other| async {
@@ -209,7 +213,8 @@ fn is_transient(cluster: &Cluster, reason: Reason) -> bool {
     reason == Reason::CertificateRequired && cluster.node_tls.has_certificate()
 }
 
-/// Asks the other voters for their maps. Returns whether one has a registered node.
+/// Asks the other voters for their cluster maps. Returns whether any node has registered according to one of them,
+/// which means that the cluster's feature level is set.
 ///
 /// # Errors
 /// If an answer shows that the cluster rejects this node.

@@ -1,4 +1,5 @@
-//! Makes the cluster skip ids and map versions if the end of its metadata log may have been lost (ADR 0080).
+//! Makes the cluster skip ids and map versions if the end of its metadata log may have been lost. The lost entries may
+//! have used those numbers, which must not be given out again (ADR 0080).
 
 use std::time::Duration;
 
@@ -15,8 +16,9 @@ use crate::routing::map::jittered;
 /// How often the node checks whether its metadata replica has diverged.
 const POLL: Duration = Duration::from_secs(1);
 
-/// Reports the node as registered at the map `version`; if it `is_restored`, only after skipping ids. Then skips them
-/// whenever its metadata replica has diverged: the node would otherwise keep a lost map with a higher version.
+/// Reports the node as registered as of the map `version`. A node that `is_restored` from older data skips ids first.
+/// Afterwards, this skips ids whenever the node's metadata replica has diverged: the node would otherwise keep its lost
+/// map, because that has a higher version than the cluster's.
 pub(crate) async fn run(cluster: &Cluster, readiness: &Readiness, version: u64, is_restored: bool) {
     let groups = cluster.router.groups();
     let mut is_due = is_restored;

@@ -16,8 +16,8 @@ fn registrant(cluster: &Cluster, level: u32) -> Registrant {
     Registrant { id: cluster.node, info: NodeInfo { level, ..cluster.config.info.clone() } }
 }
 
-/// The level with which a node first tries to register. `saved` is that of its saved map; 0: a new cluster or node has
-/// no level to hold.
+/// The feature level with which a node first tries to register. A node that `holds` the upgrade offers `saved`, the
+/// level of its saved map, instead of its `own`. In a new cluster or node `saved` is 0, so there is no level to hold.
 pub(super) fn first_level(holds: bool, saved: u32, own: u32) -> u32 {
     if holds && saved > 0 { saved.min(own) } else { own }
 }

@@ -23,21 +23,25 @@ use crate::platform::limits::{BALANCE_PERIOD, MOVES_AT_ONCE, REQUEST_TIME_MAX};
 use crate::routing::cluster::Cluster;
 use crate::routing::status::update_sizes;
 
-/// Steps planned per period: more than are executed, because some have to wait.
+/// The most steps that are planned in one period. That is more than are executed, because some have to wait.
 const STEPS_PLANNED: usize = 64;
 
-/// How old the sizes of partitions and disks may be while nothing moves, and while there are steps to take.
+/// How old the known sizes of partitions and disks may be while there is nothing to move.
 const SIZES_AGE_MAX: Duration = Duration::from_secs(60);
+/// How old those sizes may be while the plan has steps.
 const SIZES_AGE_FOR_STEPS_MAX: Duration = Duration::from_secs(10);
 
 /// The state of the balancer while its node leads.
 #[derive(Default)]
 struct State {
+    /// Since when each node has been down, as far as this leader has seen.
     down_since: BTreeMap<NodeId, Instant>,
     sizes: Sizes,
     waiting: ImbalanceTimer,
+    /// When `sizes` was last updated.
     sized_at: Option<Instant>,
-    /// The map version and the absent nodes for which the last plan was empty. Planning visits every partition.
+    /// The map version and the unreachable nodes for which the last plan was empty. While both stay the same, planning
+    /// is skipped, because it visits every partition.
     balanced_for: Option<(u64, UnreachableNodes)>,
 }
 
@@ -54,7 +58,8 @@ impl Balancer {
         tasks.follow("balancer", maps, self, |balancer, state| Box::pin(Self::pass(balancer, state)));
     }
 
-    /// Acts if this node leads the metadata group.
+    /// Balances the cluster if this node leads the metadata group. Otherwise forgets the state of an earlier
+    /// leadership.
     async fn pass(&self, state: &mut State) -> Wake {
         let next = Instant::now() + BALANCE_PERIOD;
         match self.cluster.router.groups().get(GroupId::METADATA) {
@@ -65,6 +70,7 @@ impl Balancer {
         if self.cluster.map.current().id.is_none() { Wake::OnChangeOrAt(next) } else { Wake::At(next) }
     }
 
+    /// Completes a new cluster's metadata, and proposes the planned steps that can begin now.
     async fn balance(&self, metadata: &RaftGroup, state: &mut State) {
         let map = self.cluster.map.current();
         if map.metadata.replicas.is_empty() {
@@ -78,10 +84,12 @@ impl Balancer {
         if map.id.is_none() && map.writable_level() >= CLUSTER_ID_LEVEL {
             self.propose(MetaCommand::SetClusterId(ClusterId::new(fastrand::u64(1..)))).await;
         }
+
         let steps = self.plan(&map, state).await;
         if steps.is_empty() {
             return;
         }
+
         let mut joining = joining(&map);
         let mut changed = BTreeSet::new();
         for step in steps {
@@ -105,6 +113,7 @@ impl Balancer {
         }
     }
 
+    /// Plans the steps that are due. If the known sizes are too old, updates them and plans again.
     async fn plan(&self, map: &ClusterMap, state: &mut State) -> Vec<ReplicaCommand> {
         let absent = self.absent(map, &mut state.down_since);
         let is_older = |state: &State, age| state.sized_at.is_none_or(|at| at.elapsed() >= age);

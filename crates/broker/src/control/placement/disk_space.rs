@@ -35,7 +35,7 @@ fn check(cluster: &Cluster, storage: &Storage, state: &mut DiskState) -> Next {
         // Keep the last state until the file system answers again.
         return Next::after(POLL_AFTER_FAILURE);
     };
-    // What the database holds in memory takes disk space when it is flushed.
+    // The database's memtables will take disk space when they are flushed, so they count as used.
     space.free = space.free.saturating_sub(storage.memtable_bytes());
 
     let groups = cluster.router.groups();
@@ -73,8 +73,8 @@ fn threshold(space: DiskSpace, quarters: u64) -> u64 {
     space.reserve() + space.reserve() / 4 * quarters
 }
 
-/// Whether free space is below the reserve plus `quarters` quarters of it. If it `had` been, one more quarter must be
-/// free, so that the result doesn't flap with every flush.
+/// Whether free space is below the reserve plus `quarters` quarters of it. If it `had` been below at the last check,
+/// one more quarter must be free, so that the result doesn't change with every flush.
 fn has_reached(space: DiskSpace, quarters: u64, had: bool) -> bool {
     space.free < threshold(space, quarters + u64::from(had))
 }

@@ -25,7 +25,8 @@ use crate::routing::map::{ask, jittered};
 use crate::routing::peers::Traffic;
 use crate::routing::router::Router;
 
-/// How long a leader stays out of the cache although its node still reports it. Requests try other replicas meanwhile.
+/// How long a leader that was removed from the cache stays out of it, although its node still reports it. Requests try
+/// other replicas meanwhile.
 const REFILL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Listens to every other node of the map, for as long as the node runs.
@@ -67,6 +68,7 @@ async fn listen_to(cluster: &Cluster, node: NodeId, alarm: &FailureSignal, repor
                     let mut responses = responses.into_inner();
                     let mut led = LedGroups::default();
                     let mut cached = cluster.router.leaders().watch();
+
                     while let Ok(Some(response)) =
                         refill_until(responses.message(), &cluster.router, node, &led, &mut cached).await
                     {
@@ -86,6 +88,7 @@ async fn listen_to(cluster: &Cluster, node: NodeId, alarm: &FailureSignal, repor
             // The map may list the node before `Peers` has learned its address.
             None => debug!(%node, "no usable address yet"),
         }
+
         // Forget the leaderships of a disconnected node, so that no request is routed to it.
         report.send_replace(record_leaders(&cluster.router, node, &LedGroups::default()));
         tokio::time::sleep(jittered(pauses.next_pause())).await;
@@ -110,8 +113,8 @@ async fn refill_until<T>(
     }
 }
 
-/// Waits for a cache change, then for a delay. A failed request or a closed replica removes a leader from it, and the
-/// leader's node doesn't report again what hasn't changed.
+/// Waits until the cache of leaders changes, and then for [`REFILL_PAUSE`]. A failed request or a closed replica
+/// removes a leader from the cache. It must be put back from the last report, because its node reports only changes.
 async fn cache_changed(cached: &mut watch::Receiver<BTreeMap<GroupId, KnownLeader>>) {
     if cached.changed().await.is_err() {
         return std::future::pending().await;
@@ -160,7 +163,7 @@ mod tests {
     use crate::routing::router::tests::isolated_router;
 
     #[tokio::test(start_paused = true)]
-    async fn a_drained_node_learns_the_leader_again_without_a_new_report() {
+    async fn the_leader_cache_is_refilled_from_the_last_report_after_the_local_replica_closes() {
         let router = isolated_router().await;
         let group = GroupId::new(5);
         let leader = KnownLeader { replica: ReplicaId::new(7), node: NodeId::new(2), term: 3 };

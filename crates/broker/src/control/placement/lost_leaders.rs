@@ -21,8 +21,8 @@ pub(crate) async fn watch(cluster: &Cluster, node: NodeId, reported: watch::Rece
         if suspects.is_empty() || !cluster.is_up(node) {
             continue;
         }
-        // Stop following a leader that the map has deleted. Its node doesn't report it as unsound if a healthy replica
-        // replaced it.
+        // Stop following a leader whose replica the map has removed. The status below doesn't show that case, because
+        // the node reports the group as sound once a healthy replica has replaced the old one.
         let map = cluster.map.current();
         for (group, _) in &suspects {
             group.abandon_leader_if(|leader| map.is_replica_removed(group.id(), leader)).await;

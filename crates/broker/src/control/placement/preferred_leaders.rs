@@ -39,7 +39,8 @@ async fn round(cluster: &Cluster, targets: &mut BTreeMap<NodeId, Backoff>) -> Ne
         backoff.observe(now, groups.reachable_since(*node), groups.last_unhealthy(*node));
     }
 
-    // Each node takes its share of a target's limit. With more nodes than that limit, they skip rounds at random.
+    // The limit on transfers applies to their target, so each node sends only its part of it. If there are more nodes
+    // than the limit allows transfers, they skip rounds at random.
     let senders = targets.len().max(1);
     if fastrand::usize(..senders) >= LEADERS_RETURNED_AT_ONCE || groups.has_slow_disk(cluster.node) {
         return Next::At(now + ROUND);
@@ -59,7 +60,8 @@ async fn round(cluster: &Cluster, targets: &mut BTreeMap<NodeId, Backoff>) -> Ne
     Next::At(now + ROUND)
 }
 
-/// Transfers groups to one node until the round is over or a transfer fails: first one, then `share` at a time.
+/// Transfers leaderships to one node until the round is over or a transfer fails. A single transfer tests the node
+/// first, and the others follow `share` at a time.
 async fn transfer(mut due: Vec<(RaftGroup, Replica)>, share: usize, backoff: &mut Backoff) {
     // A group whose transfer always fails must not block the others.
     fastrand::shuffle(&mut due);

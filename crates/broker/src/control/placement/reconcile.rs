@@ -20,7 +20,7 @@ use crate::routing::cluster::Cluster;
 use crate::routing::map::follow_own;
 use crate::routing::peers::is_encrypted;
 
-/// Follows the map for as long as the node runs.
+/// The task that opens and deletes this node's replicas as the cluster map changes.
 pub(crate) struct Reconciler {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) groups: RaftGroups,
@@ -56,18 +56,20 @@ impl Reconciler {
         let mut maps = self.cluster.map.watch();
         let mut pauses = Pauses::new(RETRY_PAUSE);
         let mut kept = None;
-        // The last map that needs no further work.
+        // The last map whose replicas have all been opened and deleted. A new map is compared with it.
         let mut finished: Option<Arc<ClusterMap>> = None;
         loop {
             let map = Arc::clone(&maps.borrow_and_update());
             if self.was_removed(&map) {
                 return;
             }
+
             self.cluster.peers.learn(&map, self.cluster.node);
             self.groups.raise_level(map.writable_level());
             map.id.into_iter().for_each(|id| self.groups.identify(id));
             self.groups.set_peers(peers(self.cluster.node, &self.voters, &map));
-            // Most changes concern no replica, and shouldn't cost time for each.
+
+            // Most changes of the map concern no replica. The steps that visit every replica are skipped for them.
             let previous = finished.take().filter(|finished| has_same_placement(finished, &map));
             let is_placed = previous.is_some();
             let is_saved = previous.is_some_and(|previous| has_same_saved_state(&previous, &map));
@@ -78,6 +80,7 @@ impl Reconciler {
             for (replica, group) in &replaced {
                 self.groups.retire(*group, *replica).await;
             }
+
             let opened = destroyed && (is_placed || self.open_missing(&map).await);
             if !is_placed {
                 self.place(&map).await;
@@ -87,11 +90,13 @@ impl Reconciler {
                 self.readiness.reconciled(map.version);
                 finished = replaced.is_empty().then_some(map);
             }
+
             tokio::select! {
                 changed = maps.changed() => if changed.is_err() { return },
                 // Retry failures after a pause, unless a newer map arrives first.
                 () = tokio::time::sleep(pauses.next_pause()), if !opened => {}
-                // The successor of a replaced replica catches up, or the disk fills up, without a new map.
+                // The rows of a replaced replica can go once its successor has caught up, or the disk is nearly full.
+                // Neither brings a new map, so check again after a pause.
                 () = tokio::time::sleep(RETRY_PAUSE.end), if !replaced.is_empty() => {}
             }
             if opened {
@@ -162,7 +167,8 @@ impl Reconciler {
         }
     }
 
-    /// The local replicas that the map has removed: those whose rows are still needed, and those to delete.
+    /// Finds the local replicas that the map has removed. Returns those whose rows are still needed, and then those
+    /// that can be deleted.
     async fn removed_replicas(&mut self, map: &ClusterMap) -> (Vec<LocalReplica>, Vec<LocalReplica>) {
         let open = self.groups.list().into_iter().map(|group| (group.replica(), group.id()));
         self.found.extend(open);
@@ -177,8 +183,8 @@ impl Reconciler {
         (needed, obsolete)
     }
 
-    /// Whether the rows of a removed replica are kept, because the other replicas may yet lose an entry in them. That
-    /// lasts until its successor on this node votes and has caught up, unless the successor needs their disk space.
+    /// Whether the rows of a removed replica are kept, as a source for repairs of the other replicas. They are kept
+    /// until the replica's successor on this node votes and has caught up, unless the disk is nearly full.
     async fn needs_rows(&self, map: &ClusterMap, group: GroupId, replica: ReplicaId) -> bool {
         let node = self.cluster.node;
         let Some(state) = map.group(group).filter(|state| state.replica_on(node).is_some()) else { return false };
@@ -216,7 +222,7 @@ pub(crate) fn follow_leadership(tasks: &Background, cluster: &Cluster, group: &R
     tasks.spawn("leader_cache", context, |(leaders, group, leadership)| leaders.follow(group, leadership));
 }
 
-/// Takes the node's cluster map from a replica, if it is one of the metadata group.
+/// If the replica belongs to the metadata group, starts the task that passes its cluster maps to the rest of the node.
 pub(crate) fn follow_own_map(tasks: &Background, cluster: &Cluster, group: &RaftGroup) {
     if let Some(maps) = group.cluster_map() {
         tasks.spawn("local_map", (maps, cluster.map.clone()), |(maps, view)| follow_own(maps, view));
@@ -293,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_voter_is_no_peer_but_one_that_has_yet_to_register_is() {
+    fn peers_exclude_a_removed_voter_and_include_a_voter_that_has_not_registered() {
         let replica = |node| Replica { id: ReplicaId::of_metadata_voter(node), node };
         let mut map = ClusterMap::default();
         map.metadata.replicas = [1, 3].map(NodeId::new).map(replica).into();

@@ -77,6 +77,7 @@ async fn resume(cluster: &Cluster, group: RaftGroup, state: &PartitionState) {
     }
 }
 
+/// Tells the metadata group that a move is finished, and which replicas vote now.
 async fn report_moved(cluster: &Cluster, state: &PartitionState, mut voters: Vec<ReplicaId>) {
     voters.sort_unstable();
     let group = state.group;

@@ -22,7 +22,7 @@ const VERIFY_PAUSE: Duration = Duration::from_millis(100);
 /// Why a replica can't be discarded now.
 struct Refusal {
     why: String,
-    /// Another replica is reading all its data.
+    /// Whether the reason is that another replica is still verifying its data, so that a retry may soon succeed.
     is_verifying: bool,
 }
 
@@ -55,7 +55,8 @@ async fn verify_others(cluster: &Cluster, state: &PartitionState, node: NodeId) 
             return refused(format!("the replica of node {other} isn't sound either"));
         }
     }
-    // Damage that nobody has read yet would show only when the log is copied, after this replica has stopped voting.
+    // The other replicas must read all their data first. Hidden damage would otherwise show only when their log is
+    // copied, after this replica has stopped voting.
     let verify = |other: Replica| async move { (other.node, cluster.router.groups().verify(state.group, other).await) };
     let verdicts: Vec<_> = state.replicas.iter().copied().filter(|other| other.node != node).map(verify).collect();
     for (other, verdict) in join_all(verdicts).await {
@@ -132,6 +133,7 @@ impl Rebuilder {
                 error!(%group, %replica, %damage, why, times, "replica is damaged and can't be rebuilt yet, retrying");
             }
         };
+
         let command = if is_joining {
             // Cancelling the move deletes the replica. The balancer then adds a new one.
             ReplicaCommand::CancelMove { group }
@@ -147,6 +149,7 @@ impl Rebuilder {
             }
             ReplicaCommand::Move { group, join: Some(node), leave: Some(node) }
         };
+
         match self.cluster.change(&MetaCommand::Replicas(command), Deadline::after(REQUEST_TIME_MAX)).await {
             Ok(_) => {
                 error!(%group, %replica, %damage, "replica is damaged; rebuilding it from the other replicas");

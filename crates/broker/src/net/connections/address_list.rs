@@ -23,12 +23,16 @@ const AUTHORITY_INDEX: usize = 1;
 /// Follows the frames that a connection receives, from its first byte.
 pub(super) struct AddressLists {
     head: [u8; FRAME_HEAD_BYTES],
-    /// The received bytes of `head`.
+    /// How many bytes of the frame's header have arrived in `head`.
     head_bytes: usize,
-    /// The parts of the frame's payload that are still to come, in their order.
+    /// Whether the byte with the length of the padding comes next. This field and the next three describe the rest of
+    /// the frame's payload, in their order.
     has_pad_length: bool,
+    /// The bytes that are skipped before the header block, or all bytes of a frame that has no such block.
     skipped_before: usize,
+    /// The remaining bytes of the header block.
     block: usize,
+    /// The remaining bytes of padding.
     skipped_after: usize,
     field: Field,
 }
@@ -42,11 +46,11 @@ enum Field {
     Integer { of: Integer, value: usize, shift: u32 },
     /// Before the length of a name.
     NameLength,
-    /// Within a name. `is_authority`: it matches so far.
+    /// Within a header's name. `is_authority` says whether it matches `:authority` so far.
     Name { left: usize, is_authority: bool },
     /// Before the length of a value.
     ValueLength { is_authority: bool },
-    /// Within a value. `is_list`: it is an authority, and a comma has passed.
+    /// Within a header's value. `is_list` says whether this is the authority, and a comma has been read.
     Value { left: usize, is_authority: bool, is_list: bool },
 }
 
@@ -221,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn only_address_lists_in_the_authority_change_at_any_read_size() {
+    fn only_an_address_list_in_the_authority_header_is_rewritten_however_the_reads_are_split() {
         let long = ["10.0.0.1:50051"; 12].join(",");
         let long_after = format!("10.0.0.1:50051,{}", ["10.0.0.1-50051"; 11].join(","));
         let cases = [("a:1,b:2,c:3", "a:1,b-2,c-3"), ("[::1]:1,[::2]:2", "[::1]:1,---2--2"), (&*long, &*long_after)];

@@ -8,10 +8,10 @@ use crate::platform::limits::{HTTP1_HEAD_BYTES, HTTP1_HEAD_TIME};
 /// Every HTTP/2 connection begins with these bytes.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Follows the bytes that a connection receives between two requests.
+/// Tracks the size and the time of the *head* that is arriving, which is a request's line and headers.
 #[derive(Default)]
 pub(super) struct HeadLimit {
-    /// Bytes that have matched the preface of HTTP/2.
+    /// How many of the connection's first bytes have been compared with the preface of HTTP/2.
     matched: usize,
     is_http1: bool,
     /// The number of requests before the one that is arriving.
@@ -31,7 +31,8 @@ impl HeadLimit {
         self.is_http1
     }
 
-    /// Starts again if a request has begun. `requests` counts them; it is `None` while one is open.
+    /// Resets the size and the deadline if a request has begun since the last call. `requests` is the number of
+    /// finished requests, or `None` while one is open.
     pub(super) fn follow(&mut self, requests: Option<u64>) {
         if requests != Some(self.requests) {
             self.requests = requests.unwrap_or(u64::MAX);

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::debug;
 
-use super::slots::{Place, Slots};
+use super::slots::{Slot, Slots};
 use super::{Connection, ConnectionLimits, Guarded};
 use crate::platform::limits::PREFACE_TIME;
 
@@ -34,7 +34,7 @@ pub struct Unguarded {
     pub peeked: Option<u8>,
     /// The client's address and certificate.
     pub connection: Connection,
-    _slot: (Place, DropGuard),
+    _slot: (Slot, DropGuard),
 }
 
 impl Acceptor {
@@ -47,7 +47,7 @@ impl Acceptor {
         Self { slots: Slots::new(limits), limits, cut, refused: Box::new(refused) }
     }
 
-    /// The permits for [`Guarded::peek`]: silent connections may take a quarter of the slots.
+    /// Creates the permits for [`Guarded::peek`]. Connections that haven't sent a byte may take a quarter of the slots.
     #[must_use]
     pub fn silent_permits(&self) -> Semaphore {
         Semaphore::new(self.limits.total / 4)
@@ -57,7 +57,7 @@ impl Acceptor {
     #[must_use]
     pub fn admit(&self, accepted: Accepted) -> Option<Guarded> {
         match self.slots.admit(accepted.from) {
-            Ok(place) => Some(Guarded::new(accepted, place, self.limits, self.cut.child_token())),
+            Ok(slot) => Some(Guarded::new(accepted, slot, self.limits, self.cut.child_token())),
             Err(setting) => {
                 debug!(setting, from = ?accepted.from, "connection closed: the limit is reached");
                 (self.refused)(setting);
@@ -94,11 +94,11 @@ impl Guarded {
         Ok(*self.peeked.insert(first))
     }
 
-    /// Removes the timers and limits of HTTP.
+    /// Removes the timeouts and limits of HTTP, for a connection that speaks another protocol.
     #[must_use]
     pub fn unguarded(self) -> Unguarded {
-        let Self { io, peeked, connection, place, _ended: ended, .. } = self;
-        Unguarded { io, peeked, connection, _slot: (place, ended) }
+        let Self { io, peeked, connection, slot, _ended: ended, .. } = self;
+        Unguarded { io, peeked, connection, _slot: (slot, ended) }
     }
 }
 

@@ -23,7 +23,7 @@ impl Slots {
     }
 
     /// Takes a slot for a connection, or returns the name of the limit that is reached.
-    pub(super) fn admit(&self, from: Option<IpAddr>) -> Result<Place, &'static str> {
+    pub(super) fn admit(&self, from: Option<IpAddr>) -> Result<Slot, &'static str> {
         let permit = Arc::clone(&self.permits).try_acquire_owned().map_err(|_| "limits.connections")?;
         if let Some(address) = from {
             let mut addresses = self.addresses.lock();
@@ -33,26 +33,26 @@ impl Slots {
             }
             *count += 1;
         }
-        Ok(Place { from, addresses: Arc::clone(&self.addresses), gauge: None, _permit: permit })
+        Ok(Slot { from, addresses: Arc::clone(&self.addresses), gauge: None, _permit: permit })
     }
 }
 
 /// A connection's slot, released on drop.
-pub(super) struct Place {
+pub(super) struct Slot {
     from: Option<IpAddr>,
     addresses: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
     gauge: Option<IntGauge>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Place {
+impl Slot {
     pub(super) fn count_in(&mut self, gauge: &IntGauge) {
         gauge.inc();
         self.gauge = Some(gauge.clone());
     }
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
         self.gauge.iter().for_each(IntGauge::dec);
         let Some(address) = self.from else { return };

@@ -55,7 +55,7 @@ async fn excess_connections_are_refused_until_a_slot_is_freed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_http2_connection_takes_data_until_the_client_closes_it_is_silent_or_takes_too_long() {
+async fn closing_an_http2_connection_discards_input_until_the_client_closes_or_a_timeout_passes() {
     let pause = LINGER_SILENCE * 3 / 4;
     for (writes, client_closes, expected) in
         [(2, true, 2 * pause), (2, false, 2 * pause + LINGER_SILENCE), (99, true, LINGER_TIME)]

@@ -11,8 +11,8 @@ use super::Guarded;
 use crate::platform::limits::{LINGER_SILENCE, LINGER_TIME};
 
 impl Guarded {
-    /// Fails if the connection must close. Writes need this check until the client's first byte, because they may block
-    /// on it while no read is pending.
+    /// Fails if the connection must close. Reads usually notice that. But until the client's first byte has arrived, a
+    /// write may wait for that byte while no read is pending.
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         if self.received_bytes > 0 {
             return Ok(());

@@ -14,19 +14,21 @@ use tonic::body::Body;
 /// The smallest chunk that counts towards [`UNWRITTEN_MAX`].
 const COUNTED_BYTES_MIN: usize = 16 << 10;
 
-/// The counted chunks of a stream that may wait in its connection. The connection itself would take 400 KB.
+/// The most counted chunks of one stream that may wait in its connection to be written. Without this limit, the
+/// connection would buffer 400 KB.
 const UNWRITTEN_MAX: usize = 2;
 
 /// A chunk that is larger than [`UNWRITTEN_MAX`] slices is sent in slices.
 const SLICE_BYTES: usize = 64 << 10;
 
-/// Passes a stream's chunks to its connection. The stream is polled again only when a large chunk is nearly written, so
-/// the chunk's memory stays reserved until then.
+/// Passes a stream's chunks to its connection. The stream is polled again only when a large chunk is nearly written.
+/// The stream keeps that chunk's memory reserved in its budget until that poll.
 pub struct Chunks {
+    /// Has one permit for each counted chunk that may wait in the connection.
     unwritten: PollSemaphore,
     /// The permit for the next counted chunk.
     permit: Option<OwnedSemaphorePermit>,
-    /// Whether chunks count that aren't sliced.
+    /// Whether chunks that are too small to be sliced also count towards [`UNWRITTEN_MAX`].
     counts_whole: bool,
     /// The bytes of a sliced chunk that the connection hasn't got yet.
     rest: Bytes,
@@ -45,7 +47,7 @@ impl AsRef<[u8]> for ChunkWithPermit {
 }
 
 impl Chunks {
-    /// Without `counts_whole`, only the slices of large chunks are limited.
+    /// Creates the limit for one stream. Without `counts_whole`, it applies only to the slices of large chunks.
     #[must_use]
     pub fn new(counts_whole: bool) -> Self {
         let unwritten = PollSemaphore::new(Arc::new(Semaphore::new(UNWRITTEN_MAX)));
@@ -89,7 +91,8 @@ impl Chunks {
         let slice = self.rest.split_to(SLICE_BYTES.min(self.rest.len()));
         if self.rest.is_empty() {
             self.rest = Bytes::new();
-            // The last slice outlasts the reservation, so it must not keep the whole chunk in memory.
+            // The stream releases its reserved memory before the last slice is written. That slice is copied, so that
+            // it doesn't keep the whole chunk in memory.
             return self.counted(Bytes::copy_from_slice(&slice));
         }
         self.counted(slice)

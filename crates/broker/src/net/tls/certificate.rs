@@ -24,6 +24,7 @@ use crate::platform::settings::{Settings, TlsFiles};
 /// How often the files are polled for changes. A file watcher would miss the symlink swaps that Kubernetes uses.
 const RELOAD_PERIOD: Duration = Duration::from_secs(5);
 
+/// Wakes the reloading tasks of all nodes in this process.
 static RELOAD_REQUESTS: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
 
 /// Makes the nodes of this process read their certificates and authorities now, instead of at the next poll.
@@ -55,6 +56,7 @@ pub(crate) struct Certificate {
     files: TlsFiles,
     /// The hosts that clients connect to.
     hosts: Vec<String>,
+    /// The certificate that clients are shown, and its key.
     shown: RwLock<Arc<CertifiedKey>>,
     /// The failures of the last two reloads.
     failures: RwLock<[Option<CertificateError>; 2]>,
@@ -112,7 +114,7 @@ impl Certificate {
         if newest.cert == shown.cert {
             return self.complaint().map_or(Ok(false), Err);
         }
-        match out_of_date(&newest).filter(|_| out_of_date(&shown).is_none()) {
+        match date_problem(&newest).filter(|_| date_problem(&shown).is_none()) {
             Some(why) => Err(keeps(self.faulty(why))),
             None => {
                 *self.shown.write() = Arc::new(newest);
@@ -124,11 +126,12 @@ impl Certificate {
     /// Reason why clients would refuse the certificate in use.
     pub(crate) fn complaint(&self) -> Option<CertificateError> {
         let shown = self.shown();
-        let why = out_of_date(&shown).or_else(|| of_authority(&shown)).or_else(|| self.other_host(&shown));
+        let why = date_problem(&shown).or_else(|| authority_problem(&shown)).or_else(|| self.host_problem(&shown));
         why.map(|why| self.faulty(why))
     }
 
-    fn other_host(&self, key: &CertifiedKey) -> Option<String> {
+    /// Describes the problem if the certificate lacks one of the hosts that clients connect to.
+    fn host_problem(&self, key: &CertifiedKey) -> Option<String> {
         let certificate = ParsedCertificate::try_from(key.end_entity_cert().ok()?).ok()?;
         let is_missing = |host: &&String| {
             ServerName::try_from(host.as_str()).is_ok_and(|name| verify_server_name(&certificate, &name).is_err())
@@ -226,12 +229,14 @@ fn read(files: &TlsFiles) -> Result<CertifiedKey, CertificateError> {
     };
     let certificate = text(CERTIFICATE, &files.certificate)?;
     let key = text(KEY, &files.key)?;
+
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect();
     let chain = chain.map_err(|_| wrong(CERTIFICATE, &files.certificate, pem::BROKEN.to_owned()))?;
     if chain.is_empty() {
         let why = "contains no certificate; expected PEM, which begins with -----BEGIN CERTIFICATE-----";
         return Err(wrong(CERTIFICATE, &files.certificate, why.to_owned()));
     }
+
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|error| {
         let why = match error {
             PemError::NoItemsFound => {
@@ -241,6 +246,7 @@ fn read(files: &TlsFiles) -> Result<CertifiedKey, CertificateError> {
         };
         wrong(KEY, &files.key, why.to_owned())
     })?;
+
     CertifiedKey::from_der(chain, key, &provider()).map_err(|error| match error {
         Error::InconsistentKeys(_) => {
             wrong(KEY, &files.key, format!("isn't the key of the certificate in {}", files.certificate.display()))
@@ -259,7 +265,7 @@ fn read(files: &TlsFiles) -> Result<CertifiedKey, CertificateError> {
 }
 
 /// Why the certificate isn't valid now, if it has expired or isn't valid yet.
-fn out_of_date(key: &CertifiedKey) -> Option<String> {
+fn date_problem(key: &CertifiedKey) -> Option<String> {
     let date = |time: UnixTime| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
     match verify(key) {
         Err(Error::InvalidCertificate(Fault::ExpiredContext { not_after, .. })) => {
@@ -280,7 +286,8 @@ fn verify(key: &CertifiedKey) -> Result<(), Error> {
     verify_server_cert_signed_by_trust_anchor(&certificate, &no_roots, &[], UnixTime::now(), algorithms)
 }
 
-fn of_authority(key: &CertifiedKey) -> Option<String> {
+/// Describes the problem if the certificate is that of a certificate authority.
+fn authority_problem(key: &CertifiedKey) -> Option<String> {
     let is_that = |error: &Error| error.to_string().contains("CaUsedAsEndEntity");
     let why = "is that of an authority, which many clients refuse; make one with basicConstraints=CA:FALSE";
     verify(key).err().filter(is_that).map(|_| why.to_owned())

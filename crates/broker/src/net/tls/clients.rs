@@ -27,7 +27,7 @@ const AUTHORITIES: &str = "tls.client_ca_file";
 
 /// The CAs of client certificates. They are reloaded when their file changes.
 pub(crate) struct ClientAuthorities {
-    /// `None`: clients aren't asked for a certificate.
+    /// The file with the authorities' certificates. Without one, clients aren't asked for a certificate.
     file: Option<PathBuf>,
     /// The content of the file, and the verifier that was built from it.
     current: RwLock<(Vec<u8>, Arc<dyn ClientCertVerifier>)>,
@@ -89,7 +89,7 @@ fn verifier(file: &Path, bytes: &[u8]) -> Result<Arc<dyn ClientCertVerifier>, Ce
 /// The caller that a client certificate names.
 pub(crate) struct CertificateHolder {
     pub(crate) name: CallerName,
-    /// `None`: too far in the future for this machine's clock.
+    /// When the certificate expires, or `None` if that is too far in the future for this machine's clock.
     pub(crate) expires: Option<Instant>,
 }
 
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn authorities_follow_their_file_unless_it_is_unusable() {
+    fn client_authorities_are_reloaded_from_a_changed_file_and_kept_if_it_is_unusable() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("bundle.pem");
         let old = authority("old");

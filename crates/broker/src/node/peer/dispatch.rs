@@ -50,9 +50,9 @@ impl PeerService {
         session.identity = open.consumer.map(controls::consumer).unwrap_or_default();
         handle.send(DispatchCommand::Join(session.clone())).await;
         let (answers, outbound) = mpsc::channel(STREAM_RESPONSES);
-        let lent = RemoteConsumer { handle, topic, id: session.id, window: session.window.clone(), taken, answers };
+        let consumer = RemoteConsumer { handle, topic, id: session.id, window: session.window.clone(), taken, answers };
         drop(session);
-        spawn_scoped(lent.run(inbound, events));
+        spawn_scoped(consumer.run(inbound, events));
         Ok(ReceiverStream::new(outbound).map(|(answer, _memory)| answer).boxed())
     }
 
@@ -60,7 +60,7 @@ impl PeerService {
     pub(super) async fn settle_here(&self, request: wire::SettleRequest) -> Result<wire::SettleResponse, ApiError> {
         let (handle, _) =
             self.actor(request.group_id, request.topic_id, request.partition, request.subscription_id).await?;
-        let (say, ack_ids) = match request.say {
+        let (action, ack_ids) = match request.say {
             Some(settle_request::Say::Ack(ack)) if request.expired => (AckAction::Expire, ack.ack_ids),
             Some(settle_request::Say::Ack(ack)) if request.neutral => (AckAction::Dismiss, ack.ack_ids),
             Some(settle_request::Say::Ack(ack)) => AckRequest::Ack(ack).check()?,
@@ -82,7 +82,7 @@ impl PeerService {
         let deliveries =
             deliveries.collect::<Result<Vec<AckId>, _>>().map_err(|error| ApiError::internal(error.to_string()))?;
         let (answers, mut answered) = mpsc::unbounded_channel();
-        handle.send(DispatchCommand::settle(say, &deliveries, &AckSink::Alone(answers))).await;
+        handle.send(DispatchCommand::settle(action, &deliveries, &AckSink::Alone(answers))).await;
         let mut settlements = Vec::with_capacity(ack_ids.len());
         while let Some(one) = answered.recv().await {
             settlements.push(settlement(&one));
@@ -111,17 +111,20 @@ impl PeerService {
     }
 }
 
-/// A session whose subscriber is at another node, which lends it credit.
+/// A dispatch session whose subscriber is connected to another node. That node lends it *credit*, which is the number
+/// of messages and bytes that this partition may deliver.
 struct RemoteConsumer {
     handle: Handle,
     topic: TopicName,
     id: quorate_model::partition::subscription::deliver::SessionId,
     window: CreditWindow,
+    /// The last delivery that the subscriber has taken from its prefetched messages, if it reports that.
     taken: Option<PrefetchProgress>,
     answers: mpsc::Sender<(Answer, Vec<DeliveryMemory>)>,
 }
 
 impl RemoteConsumer {
+    /// Relays between the subscription's actor and the other node, until either ends the session.
     async fn run(self, mut inbound: Streaming<wire::DispatchRequest>, mut events: mpsc::UnboundedReceiver<Event>) {
         let mut released = self.window.watch();
         let how = loop {
@@ -160,6 +163,7 @@ impl RemoteConsumer {
                 break LeaveMode::CutOff;
             }
         };
+
         self.handle.send(DispatchCommand::Leave { session: self.id, how }).await;
         // Forward the deliveries that the actor made before it processed the detach.
         while how == LeaveMode::Keeps
@@ -171,6 +175,7 @@ impl RemoteConsumer {
         }
     }
 
+    /// Sends one of the actor's events to the other node. Fails if that node is gone, or doesn't read its stream.
     async fn pass_on(&self, event: Event) -> Result<(), ()> {
         let content = match event {
             Event::Delivered(deliveries) => {
@@ -189,8 +194,8 @@ impl RemoteConsumer {
                 ends: false,
             }),
             Event::Waiting => {
-                // Large messages use up the bytes first. Bytes are lent only with messages, so return the message
-                // credit.
+                // Large messages use up the byte credit first. The other node lends bytes only together with messages,
+                // so the unused message credit goes back to it.
                 if self.window.bytes() == 0 {
                     self.return_credit().await?;
                 }
@@ -202,9 +207,11 @@ impl RemoteConsumer {
             Event::Recalled(deliveries) => {
                 Content::Recall(v1::Recall { ack_ids: deliveries.iter().map(ToString::to_string).collect() })
             }
-            // The subscriber's own actions come in calls of their own, so it hasn't asked for this result.
+            // The results of the subscriber's own acks are returned by `Settle` calls. So it hasn't asked for this
+            // result, which reports a lost lease.
             Event::AckResult(result) => Content::LostLease(settlement(&result)),
         };
+
         self.send(content).await
     }
 

@@ -29,6 +29,7 @@ impl PeerService {
         } else {
             (self.led(request.group_id)?, Consistency::Leader)
         };
+
         let reads = self.cluster.reads.of(self.cluster.caller_limits.of(&request.caller));
         let part_bytes = usize::try_from(request.part_bytes).ok().filter(|bytes| *bytes > 0);
         let options = FetchOptions {
@@ -43,9 +44,12 @@ impl PeerService {
             draining: self.cluster.draining.clone(),
         };
         let fetch = read::local(group, what, options).await?;
+
+        // The first response says where the read starts.
         let start = Content::StartOffset(fetch.start.get());
         let compacted_offset = fetch.compacted.get();
         let first = stream::iter([Ok(wire::FetchResponse { content: Some(start), compacted_offset })]);
+
         let is_stream = request.is_stream;
         let responses = fetch.content.flat_map(move |fetched| {
             let announced = fetched.as_ref().ok().filter(|_| is_stream).and_then(read::bytes_to_announce);

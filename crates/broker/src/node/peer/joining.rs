@@ -17,11 +17,12 @@ use crate::platform::error::ApiError;
 use crate::platform::limits::{PEER_CALL_TIMEOUT, REQUEST_TIME_MAX};
 use crate::routing::cluster::METADATA_GROUP;
 
-/// Validity of the invitation that a node makes for itself.
+/// How long the invitation is valid that this node creates for a node which replaces a lost disk.
 const OWN_INVITATION_MS: u64 = 60_000;
 
 impl PeerService {
-    /// Registers a node, or updates its addresses.
+    /// Registers a node, or updates its addresses. `is_itself` says whether the caller may be that node. Its new
+    /// address is then used at once, before the registration is committed.
     pub(super) async fn register_here(
         &self,
         request: wire::RegisterRequest,
@@ -54,10 +55,12 @@ impl PeerService {
         if !request.cluster.is_empty() {
             self.check_cluster(&request)?;
         }
+
         // The response must name the metadata group's replicas, so wait until they are placed.
         if self.cluster.map.find(|map| (!map.metadata.replicas.is_empty()).then_some(())).await.is_none() {
             return Err(ApiError::no_leader(METADATA_GROUP));
         }
+
         let Registrant { id, info } = registration::introduced(request);
         let command = if id == NodeId::default() {
             NodeCommand::Join { info }
@@ -74,6 +77,7 @@ impl PeerService {
             }
             NodeCommand::Register { node: id, info }
         };
+
         let (node, version) = registration::admit(&self.cluster, command).await?;
         let map = self.cluster.map.reaching(version, Deadline::after(PEER_CALL_TIMEOUT)).await;
         let map: Arc<ClusterMap> = map.ok_or_else(|| ApiError::no_leader(METADATA_GROUP))?;
@@ -90,6 +94,7 @@ impl PeerService {
         if !node.cluster.is_empty() {
             self.check_cluster(&node)?;
         }
+
         let invitation = hash(&secret);
         let time_ms = self.cluster.env.wall_clock_ms();
         let store_id = node.store_id;
@@ -101,6 +106,7 @@ impl PeerService {
         if !is_valid() || public_key.len() != PUBLIC_KEY_BYTES {
             return Err(ApiError::from(MetaRejected::from(AccessRejected::InvitationInvalid)));
         }
+
         let asked = public_key.to_vec();
         let Registrant { id: node, info } = registration::introduced(node);
         let command = CertificateCommand::Enroll { invitation, time_ms, node, info, public_key: public_key.to_vec() };
@@ -110,6 +116,8 @@ impl PeerService {
             .change(&registration::audited(&self.cluster, MetaCommand::Certificates(command)), deadline)
             .await?;
         let MetaReply::NodeRegistered { node, .. } = changed else { return Err(ApiError::unexpected_reply()) };
+
+        // The leader of the metadata group signs the certificate, which then appears in the map.
         let mut maps = self.cluster.map.watch();
         let signed = maps.wait_for(|map| {
             let known = map.access.certificates.nodes.get(&node);
@@ -120,7 +128,8 @@ impl PeerService {
         Ok(wire::JoinResponse { cluster: self.cluster.config.name.clone(), node_id: node.get(), cluster_map: map })
     }
 
-    /// Assigns a new node id to a node that has lost its data directory.
+    /// Assigns a new node id to a node that has lost its data directory. The response is empty if the cluster knows of
+    /// no earlier directory of that node.
     pub(super) async fn rejoin_here(&self, request: wire::EnrollRequest) -> Result<wire::JoinResponse, ApiError> {
         let node = request.node.ok_or_else(|| ApiError::missing("node"))?;
         let map = self.cluster.map.current();

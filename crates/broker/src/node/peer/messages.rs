@@ -1,4 +1,4 @@
-//! The leader's side of the redrives, lookups and cancellations that another node serves.
+//! The partition leader's side of the redrives and the lookups of messages' statuses that another node serves.
 
 use quorate_model::{Offset, SubscriptionId, TopicId};
 use quorate_proto::internal as wire;

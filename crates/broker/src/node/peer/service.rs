@@ -1,4 +1,5 @@
-//! `NodeService`: the RPCs between nodes. They are never forwarded, because the caller has used the one allowed hop.
+//! `NodeService`: the RPCs between nodes. They are never forwarded again, because a request may pass through only one
+//! other node.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -468,8 +469,8 @@ service!(
             let draining = self.cluster.draining.clone().cancelled_owned();
             let responses = match own_maps(&self.cluster) {
                 Some(own) => responses.take_until(draining).take_until(closed(own)).boxed(),
-                // Send one map, which names the metadata replicas. Two non-replicas that followed each other would get
-                // no updates.
+                // Without a metadata replica, this node sends one map, which tells the caller where the replicas are.
+                // If two nodes without a replica followed each other, neither would get updates.
                 None => responses.take(1).take_until(draining).boxed(),
             };
             self.streaming("WatchMap", Ok(responses))

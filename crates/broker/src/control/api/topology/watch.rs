@@ -47,7 +47,7 @@ impl Session {
     }
 }
 
-/// The topics that a request names; `None`: it watches all.
+/// The topics that a request names. Returns `None` if it watches all topics.
 fn watched_names(request: &v1::WatchClusterRequest) -> Result<Option<BTreeSet<TopicName>>, ApiError> {
     let count = request.topics.len();
     if count > 0 && !request.only_topics {
@@ -62,10 +62,11 @@ fn watched_names(request: &v1::WatchClusterRequest) -> Result<Option<BTreeSet<To
     Ok(request.only_topics.then_some(names))
 }
 
+/// The state of one client's stream of cluster maps.
 struct Watcher {
     session: Session,
     wants_changes: bool,
-    /// `None`: all topics.
+    /// The topics that the client watches, or `None` if it watches all.
     names: Option<BTreeSet<TopicName>>,
     maps: watch::Receiver<Arc<ClusterMap>>,
     leaders: watch::Receiver<BTreeMap<GroupId, KnownLeader>>,
@@ -75,9 +76,9 @@ struct Watcher {
 
 /// The part of a topology that one client watches and may see.
 struct Visible {
-    /// The map without its topics.
+    /// The cluster map without its topics.
     head: v1::ClusterMap,
-    /// In the order of their names.
+    /// The placement of each topic, in the order of the topics' names.
     topics: Vec<Arc<Placement>>,
 }
 

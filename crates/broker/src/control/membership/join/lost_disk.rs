@@ -31,11 +31,12 @@ use crate::platform::limits::{BALANCE_PERIOD, PEER_MESSAGE_BYTES, REQUEST_TIME_M
 use crate::platform::settings::{Addresses, Settings};
 use crate::routing::cluster::Cluster;
 
-/// Timeout of a rejoin request. The initial voters of a new cluster wait this long for each other.
+/// The timeout of a request to rejoin. At a new cluster's first start nobody answers, so its initial voters may each be
+/// delayed by this time.
 const ANSWER_TIME: Duration = Duration::from_secs(5);
 
-/// Rewrites `config` to that of a joined node if this data directory replaces a lost one, now or since an earlier
-/// start.
+/// If this data directory replaces a lost one, gets a new node id, and changes `config` to that of a node which has
+/// joined. Later starts find the id in the directory, and change `config` in the same way.
 pub(super) async fn rejoin(
     env: &Arc<dyn Env>,
     storage: &Storage,
@@ -48,13 +49,17 @@ pub(super) async fn rejoin(
         config.cluster.voters.iter().filter(|voter| voter.node != config.node.id).map(|voter| &voter.peer_address);
     let others: Vec<String> =
         others.chain(&config.cluster.join).filter(|other| **other != peer_address).cloned().collect();
+
     let configured = if config.cluster.join.is_empty() { config.node.id } else { NodeId::default() };
     let fresh =
         || NodeIdentity { cluster: config.cluster.name.clone(), node: configured, store_id: fastrand::u64(1..) };
     let mut identity = storage.load_identity().await?.unwrap_or_else(fresh);
     let map = storage.load_cluster_map().await?.and_then(|map| ClusterMap::decode(&map).ok()).unwrap_or_default();
+
     match map.nodes.get(&identity.node).filter(|own| own.store_id == identity.store_id) {
+        // An earlier start has replaced the lost directory already.
         Some(_) if config.may_be_replaced_by(identity.node) => {}
+        // The directory isn't registered, so it is either new or replaces a lost one. Only the other nodes know which.
         None if identity.node == configured => {
             // Save the store id first: a retry with the same store id gets the same node id.
             storage.save_identity(&identity).await?;
@@ -64,6 +69,7 @@ pub(super) async fn rejoin(
             let zone = config.node.zone.clone();
             let level = env.feature_level();
             let node = Some(RegisterRequest { cluster, node_id, client_address, peer_address, store_id, zone, level });
+
             let invited = match own_invitation(config)? {
                 Some(invitation) => Some(Invited::new(env, invitation, storage).await?),
                 // The node joins with its invitation, like any new node.
@@ -76,6 +82,7 @@ pub(super) async fn rejoin(
             let Some(joined) = ask(env, &others, &EnrollRequest { node, secret, public_key }).await? else {
                 return Ok(());
             };
+
             identity = NodeIdentity { cluster: joined.cluster, node: NodeId::new(joined.node_id), store_id };
             if let Some(invited) = &invited {
                 invited.accept(identity.node, &joined.cluster_map, storage, tls).await?;
@@ -87,6 +94,7 @@ pub(super) async fn rejoin(
         // This is the original directory, or another node's, which the identity check refuses later.
         _ => return Ok(()),
     }
+
     config.node.id = identity.node;
     config.cluster.voters = Vec::new();
     config.cluster.join = others;
@@ -112,8 +120,8 @@ fn own_invitation(config: &Settings) -> Result<Option<Invitation>, JoinError> {
     Ok(Some(Invitation { secret, authority }))
 }
 
-/// Asks all other nodes for a new node id. `None`: none of them knows of a lost directory. Once one does, retries until
-/// it gets an id or a refusal.
+/// Asks all other nodes for a new node id. Returns `None` if none of them knows of a lost directory. Once any of them
+/// does, this retries until it gets an id or a final refusal.
 async fn ask(
     env: &Arc<dyn Env>,
     others: &[String],
@@ -128,6 +136,7 @@ async fn ask(
             let mut client = NodeServiceClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES);
             answers.push(async move { (address.clone(), timeout(ANSWER_TIME, client.rejoin(request.clone())).await) });
         }
+
         while let Some((address, answer)) = answers.next().await {
             match answer {
                 Ok(Ok(joined)) if joined.get_ref().node_id != 0 => return Ok(Some(joined.into_inner())),
@@ -145,6 +154,7 @@ async fn ask(
                 _ => {}
             }
         }
+
         if !is_known {
             return Ok(None);
         }

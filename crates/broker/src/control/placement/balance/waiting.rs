@@ -19,7 +19,8 @@ const WRITTEN_FOR: Duration = Duration::from_secs(600);
 /// The age of the current imbalance, and of each group's last write.
 #[derive(Default)]
 pub(super) struct ImbalanceTimer {
-    /// The nodes that could hold replicas when the cluster was last balanced. `None` for a new leader.
+    /// The nodes that could hold replicas when the cluster was last balanced. It is `None` until this leader has seen
+    /// the cluster balanced.
     balanced_nodes: Option<BTreeSet<NodeId>>,
     unbalanced_since: Option<Instant>,
     /// Since when no move of an idle partition has been possible.
@@ -33,7 +34,8 @@ fn usable_nodes(map: &ClusterMap, absent: &UnreachableNodes) -> BTreeSet<NodeId>
 }
 
 impl ImbalanceTimer {
-    /// Plans the steps that are due. `None`: the cluster is balanced. `plan` plans with a choice of groups.
+    /// Returns the steps that are due, or `None` if the cluster is balanced. `plan` makes a plan that may move only the
+    /// given kind of groups.
     pub(super) fn due<T>(
         &mut self,
         map: &ClusterMap,
@@ -42,13 +44,15 @@ impl ImbalanceTimer {
     ) -> Option<Vec<T>> {
         let nodes = usable_nodes(map, absent);
         let now = Instant::now();
-        // A node that was added, drained or lost is balanced at once.
+        // If a node was added, drained or lost, the cluster is balanced without waiting.
         let has_other_nodes = self.balanced_nodes.as_ref() != Some(&nodes);
-        // A new leader doesn't know whether the nodes have changed. It doesn't wait, but leaves the slack.
+        // A new leader doesn't know whether the nodes have changed. It doesn't wait either, but it tolerates the usual
+        // slack in the numbers of leaders.
         let is_exact = has_other_nodes && self.balanced_nodes.is_some();
         let all = plan(if is_exact { Movable::AnyWithoutSlack } else { Movable::Any });
         if all.is_empty() {
-            // The plan leaves out the groups that are moving, and waits for nodes that are down.
+            // An empty plan proves a balance only if no group is moving and no node is down, because planning skips
+            // those.
             if absent.down.is_disjoint(&nodes) && map.groups().all(|group| group.moving.is_none()) {
                 self.balanced_nodes = Some(nodes);
             }
@@ -91,14 +95,14 @@ mod tests {
 
     use super::*;
 
-    /// The steps that are due, if a plan has one with each of these choices.
+    /// The steps that are due, if planning finds a step only for the kinds of groups in `helping`.
     fn due(waiting: &mut ImbalanceTimer, helping: &[Movable]) -> Option<Vec<Movable>> {
         let plan = |movable| Vec::from_iter(helping.contains(&movable).then_some(movable));
         waiting.due(&ClusterMap::default(), &UnreachableNodes::default(), plan)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn idle_partitions_move_after_seconds_and_others_only_after_minutes_without_them() {
+    async fn balancing_moves_idle_partitions_after_seconds_and_busy_ones_after_minutes_if_no_idle_one_helps() {
         let mut waiting = ImbalanceTimer::default();
         let both = [Movable::Idle, Movable::Any];
         let now = [Movable::Any];

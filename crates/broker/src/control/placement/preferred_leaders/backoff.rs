@@ -7,18 +7,19 @@ use tokio::time::Instant;
 
 use crate::platform::limits::LEADER_RETURNS_AFTER;
 
-/// The longest wait.
+/// The longest time for which a node must be healthy before it gets leaderships again.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 /// A transfer counts as a success once its target has stayed healthy for this long.
 const PROVEN_AFTER: Duration = Duration::from_secs(60);
 
-/// The wait for one node. It doubles when a transfer fails, or the node becomes unhealthy soon after one.
+/// How long one node must be healthy before it gets leaderships. The time doubles when a transfer fails, or when the
+/// node becomes unhealthy soon after a transfer.
 pub(super) struct Backoff {
     wait: Duration,
     waiting_since: Instant,
     /// When the connection to the node opened. A restart may have cured the node, so it resets the wait.
     connected_at: Option<Instant>,
-    /// The last transfer that isn't proven yet.
+    /// The time of the last transfer, until the node has stayed healthy for [`PROVEN_AFTER`].
     transferred_at: Option<Instant>,
 }
 
@@ -49,7 +50,7 @@ impl Backoff {
         self.transferred_at = Some(now);
     }
 
-    /// Returns the new wait.
+    /// Doubles the wait after a failed transfer, and returns it.
     pub(super) fn on_failure(&mut self, now: Instant) -> Duration {
         if !is_planted(Bug::LeadersFlap) {
             self.wait = (self.wait * 2).min(WAIT_MAX);
@@ -65,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_falls_sick_after_each_transfer_gets_them_ever_more_rarely_until_it_restarts() {
+    fn the_wait_for_leaderships_doubles_while_a_node_turns_unhealthy_after_each_transfer_until_it_restarts() {
         let start = Instant::now();
         let mut backoff = Backoff::new(start);
         let mut unhealthy_at = None;
