@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use crate::support::{Cluster, CommandOutput, eventually, finish, shell, typed};
 
 #[test]
-fn access_mode_can_change_to_observed_then_closed_then_open() {
+fn access_mode_changes_from_open_to_observed_to_closed_and_back() {
     let cluster = Cluster::start(3);
     let directory = tempfile::tempdir().unwrap();
     let file = |name: &str| directory.path().join(name).display().to_string();
@@ -395,7 +395,7 @@ fn tokens_are_checked_with_keys_from_a_url_and_the_access_log_names_their_caller
 }
 
 #[test]
-fn a_new_key_gets_several_roles_and_those_of_the_manual_suffice_for_a_backup() {
+fn a_new_key_can_get_several_roles_and_reader_with_operator_suffices_for_a_backup() {
     let cluster = Cluster::start_with(1, &["--secure"]);
     let home = cluster.user().home().display();
     let grants_of = |caller: &str| {

@@ -65,7 +65,7 @@ pub(crate) fn names(cluster: &Cluster, kind: &str) -> Vec<String> {
 }
 
 #[test]
-fn apply_creates_and_updates_resources_and_then_changes_nothing() {
+fn apply_creates_and_updates_resources_and_a_repeated_apply_changes_nothing() {
     let cluster = Cluster::start(1);
     assert_eq!(apply(&cluster, SHOP, &["--dry-run", "-o", "json"]).ok().objects().len(), 5);
     assert!(names(&cluster, "topic").is_empty());
@@ -132,7 +132,7 @@ fn apply_deletes_only_unused_resources_that_match_the_prune_pattern() {
 }
 
 #[test]
-fn dev_applies_a_file_from_windows_to_a_closed_cluster() {
+fn dev_applies_a_utf_16_resource_file_to_a_closed_cluster() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("shop.toml");
     let start = ["dev", "--detach", "--ephemeral", "--resources", file.to_str().unwrap()];

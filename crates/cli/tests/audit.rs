@@ -93,7 +93,7 @@ const READING_PREFIXES: [&str; 11] =
     ["Diagnose", "Export", "Get", "List", "Plan", "Read", "Snapshot", "TestPermission", "Trace", "Watch", "WhoAmI"];
 
 #[test]
-fn each_rpc_reads_or_moves_messages_or_is_audited() {
+fn every_rpc_that_is_not_a_read_is_listed_as_audited_or_exempt() {
     let audited = AUDITED.iter().map(|(rpc, ..)| *rpc).chain(AUDITED_ELSEWHERE.iter().copied());
     let listed: BTreeSet<String> = audited.chain(NOT_AUDITED.split_whitespace()).map(str::to_owned).collect();
     let native = methods().into_iter().filter(|method| method.full_name().starts_with("quorate."));

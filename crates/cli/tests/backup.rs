@@ -115,7 +115,7 @@ fn a_backup_of_the_first_format_is_restored() {
 
 /// Version 0.2.0 has restored this topic twice, so placeholders follow each message. Never regenerate it.
 #[test]
-fn the_placeholders_in_a_backup_of_the_last_release_become_gaps() {
+fn placeholder_records_in_a_backup_of_0_2_0_are_restored_as_offset_gaps() {
     let cluster = Cluster::start(1);
     cluster
         .run(&["restore", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-of-0.2.0"), "--skip-offsets", "0"])

@@ -68,7 +68,7 @@ fn begin_upload(cluster: &Cluster, node: u64, topic: &str) -> TcpStream {
 }
 
 #[test]
-fn the_commands_of_blobs_work_and_mistakes_are_reported() {
+fn blobs_are_uploaded_and_downloaded_and_invalid_requests_are_refused() {
     let cluster = Cluster::start(1);
     let (home, address) = (cluster.user().home(), &cluster.node(1).client);
     let commands = r#"head -c 20000000 /dev/urandom > cat.mov
@@ -147,7 +147,7 @@ curl -sf "NODE/v1/messages/$id/blob?subscription=encoder" | cmp - cat.mov"#;
 }
 
 #[test]
-fn transfers_continue_at_other_nodes_when_theirs_is_killed() {
+fn transfers_continue_at_another_node_when_the_node_serving_a_blob_is_killed() {
     let cluster = Cluster::start(3);
     cluster.line("topic create videos").ok();
     let path = random_file(&cluster, "video", 48 << 20);

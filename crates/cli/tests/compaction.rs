@@ -21,7 +21,7 @@ fn shown(kafka: &Kafka, topic: &str, from: u64) -> Vec<String> {
 }
 
 #[test]
-fn keys_are_compared_as_bytes_and_only_a_null_value_deletes() {
+fn compaction_compares_keys_as_bytes_and_deletes_a_key_only_for_a_null_value() {
     let cluster = Cluster::start(1);
     let kafka = Kafka::new(&cluster, None);
     cluster.line("topic create t --compact --tombstone-retention 0s").ok();
@@ -38,7 +38,7 @@ fn keys_are_compared_as_bytes_and_only_a_null_value_deletes() {
 }
 
 #[test]
-fn only_a_committed_record_replaces_an_older_one() {
+fn compaction_lets_only_a_committed_record_replace_an_older_record() {
     let cluster = Cluster::start(3);
     let kafka = Kafka::new(&cluster, None);
     cluster.line("topic create t --compact").ok();
@@ -78,7 +78,7 @@ fn kafkas_settings_start_a_compaction_without_a_request() {
 }
 
 #[test]
-fn a_retention_limit_beside_compaction_is_never_a_surprise() {
+fn combining_compaction_with_a_retention_limit_gives_a_warning_or_needs_both_flags() {
     let cluster = Cluster::start(1);
     cluster.line("topic create ordinary").ok();
     let warning = cluster.line("topic update ordinary --compact").ok().err;
@@ -90,7 +90,7 @@ fn a_retention_limit_beside_compaction_is_never_a_surprise() {
 }
 
 #[test]
-fn only_those_who_may_erase_can_compact_and_a_store_follows_its_topics_grants() {
+fn compaction_needs_an_owner_and_a_key_value_store_follows_the_grants_on_its_topic() {
     let teams = Teams::start(1);
     teams.by("a.lead", "kv create a.settings").ok();
     teams.by("a.lead", "kv put a.settings colour red").ok();
@@ -111,7 +111,7 @@ fn only_those_who_may_erase_can_compact_and_a_store_follows_its_topics_grants() 
 }
 
 #[test]
-fn a_route_passes_a_message_that_a_compacted_topic_refuses() {
+fn a_route_skips_a_message_that_its_compacted_target_refuses() {
     let cluster = Cluster::start(1);
     for line in [
         "topic create in",

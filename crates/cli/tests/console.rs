@@ -51,7 +51,7 @@ fn open_as(cluster: &Cluster, name: &str, role: &str, pattern: &str, page: &str)
 }
 
 #[test]
-fn a_dead_node_is_one_finding_however_many_partitions_it_has() {
+fn a_dead_node_is_shown_as_one_finding_however_many_partitions_it_has() {
     let cluster = Cluster::start(3);
     let browser = Browser::open(&cluster.node(1).client, "");
     browser.wait_for("All 3 nodes are up");

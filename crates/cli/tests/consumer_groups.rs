@@ -17,7 +17,7 @@ fn offsets(cluster: &Cluster, group: &str) -> Vec<String> {
 }
 
 #[test]
-fn seek_sets_offsets_and_wrong_input_changes_nothing() {
+fn group_seek_sets_offsets_and_wrong_input_changes_nothing() {
     let cluster = Cluster::start(1);
     assert!(cluster.line("group ls -o json").ok().objects().is_empty());
     cluster.line("group get billing").fails(1, &["GROUP_NOT_FOUND"]);

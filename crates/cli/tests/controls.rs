@@ -24,7 +24,7 @@ fn controls(cluster: &Cluster) -> Option<Value> {
 }
 
 #[test]
-fn controls_are_applied_from_a_file_and_survive_a_restore_and_a_mirror() {
+fn pause_breaker_push_and_rate_limit_are_applied_from_a_file_and_survive_a_restore_and_a_mirror() {
     let first = Cluster::start(1);
     let (_listener, url) = endpoint();
     let second = Cluster::start(1);

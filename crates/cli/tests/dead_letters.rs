@@ -38,7 +38,7 @@ fn a_cycle_of_dead_letter_policies_is_accepted_with_a_warning() {
 }
 
 #[test]
-fn the_letters_of_a_shared_dead_letter_topic_are_not_listed_as_those_of_each_subscription() {
+fn dlq_ls_does_not_count_a_shared_dead_letter_topic_for_each_of_its_subscriptions() {
     let cluster = Cluster::start(1);
     for topic in ["jobs", "dead"] {
         cluster.line(&format!("topic create {topic} --partitions 1")).ok();

@@ -10,7 +10,7 @@ fn window(cluster: &Cluster, topic: &str) -> String {
 }
 
 #[test]
-fn a_window_is_set_shown_restored_and_mirrored() {
+fn a_deduplication_window_is_set_shown_restored_and_mirrored() {
     let first = Cluster::start(1);
     let second = Cluster::start(1);
     let directory = first.user().home();

@@ -89,7 +89,7 @@ fn a_wrong_list_of_advertised_addresses_is_refused_before_a_node_starts() {
 }
 
 #[test]
-fn commands_for_the_running_cluster_accept_its_data_directory_and_no_other() {
+fn dev_commands_accept_only_the_data_directory_of_the_running_cluster() {
     let cluster = Cluster::start(1);
     let directory = cluster.node(1).config.ancestors().nth(2).unwrap();
     let with_data = |command: &str, data: &Path| cluster.line(&format!("dev {command} --data {}", data.display()));
@@ -107,7 +107,7 @@ fn commands_for_the_running_cluster_accept_its_data_directory_and_no_other() {
 }
 
 #[test]
-fn the_demo_runs_beside_the_users_names_and_leaves_their_messages_alone() {
+fn the_demo_uses_its_own_names_and_leaves_the_users_topics_and_messages_alone() {
     let cluster = Cluster::start(1);
     cluster.line("topic create orders --partitions 1").ok();
     cluster.line("subscription create billing --topic orders").ok();

@@ -83,7 +83,7 @@ fn diagnose_finds_node_problems() {
 }
 
 #[test]
-fn diagnose_notes_single_replicas_and_refused_callers_and_is_no_backup() {
+fn diagnose_notes_single_replicas_and_refused_callers_and_is_not_audited_as_an_export() {
     let teams = crate::teams::Teams::start(3);
     teams.by("admin", "topic create b.cache --partitions 1 --replication-factor 1").ok();
     (0..10).for_each(|_| _ = teams.by("a.lead", "topic get b.cache").fails(1, &["PERMISSION_DENIED"]));

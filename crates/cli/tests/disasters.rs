@@ -163,7 +163,7 @@ pub(crate) fn wait_for_sync(cluster: &Cluster, topic: &str) {
 }
 
 #[test]
-fn a_promoted_mirror_lacks_exactly_the_reported_lag() {
+fn a_promoted_mirror_lacks_exactly_the_messages_that_its_status_reported_as_lag() {
     let first = open_shop();
     let second = Cluster::start(3);
     let from = format!(" --from {}", first.servers().join(","));
@@ -242,7 +242,7 @@ quorate subscription create billing --topic orders; quorate pub orders a",
 }
 
 #[test]
-fn a_mirror_stops_at_a_gap_and_never_mixes_histories() {
+fn a_mirror_stops_if_its_source_has_removed_uncopied_messages_or_recreated_the_topic() {
     let first = Cluster::start(1);
     let second = Cluster::start(1);
     let run = format!("mirror run --sync-every 1s --from {}", first.node(1).client);

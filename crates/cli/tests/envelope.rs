@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::support::{Cluster, User, data, eventually, finish, shell, typed};
 
 #[test]
-fn keyring_commands_lose_no_key() {
+fn keyring_commands_never_overwrite_or_lose_a_key() {
     let user = User::new();
     let expanded = |line: &str| line.replace("DIR", user.home().to_str().unwrap());
     let run = |line: &str| user.run(&expanded(line).split(' ').collect::<Vec<_>>());
@@ -54,7 +54,7 @@ fn keyring_commands_lose_no_key() {
 }
 
 #[test]
-fn sealed_messages_are_private_and_every_rejection_can_be_settled() {
+fn sealed_messages_are_stored_encrypted_and_those_that_fail_to_open_are_reported_and_dead_lettered() {
     let (cluster, directory) = (Cluster::start_with(1, &["--secure"]), tempfile::tempdir().unwrap());
     let (run, output) =
         (|it: &str| typed(&cluster, directory.path(), it), |it: &str| shell(&cluster, directory.path(), it));
@@ -131,7 +131,7 @@ impl Aggregate for Balance {
 }
 
 #[test]
-fn the_sdk_seals_publishers_transactions_and_streams() {
+fn the_sdk_seals_the_messages_of_publishers_transactions_and_streams() {
     let cluster = Cluster::start(1);
     let directory = tempfile::tempdir().unwrap();
     shell(

@@ -42,7 +42,7 @@ fn no_file_holds_a_deleted_message_of_a_transaction_or_a_discarded_half_message(
 }
 
 #[test]
-fn an_erasure_that_leaves_a_value_says_so_and_fails_if_it_is_strict() {
+fn an_erasure_that_cannot_remove_a_replaced_value_reports_it_and_fails_with_strict() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     run("quorate kv create s; quorate subscription create idle --topic s; quorate kv put s k 1; quorate kv put s k 2");
@@ -55,7 +55,7 @@ fn an_erasure_that_leaves_a_value_says_so_and_fails_if_it_is_strict() {
 }
 
 #[test]
-fn after_a_new_run_and_a_prune_no_file_of_a_backup_has_an_erased_message() {
+fn after_a_new_backup_and_a_prune_no_file_of_the_backup_has_an_erased_message() {
     let cluster = Cluster::start(1);
     let mut marks = HashSet::new();
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);

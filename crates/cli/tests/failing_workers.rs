@@ -18,7 +18,7 @@ async fn call(ms: Option<u64>) -> Result<(), &'static str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broken_worker_compensates_no_saga_and_fails_few_requests() {
+async fn one_broken_worker_among_four_makes_no_saga_compensate_and_few_requests_fail() {
     let cluster = Cluster::start(3);
     let mut workers = Vec::new();
     for (name, ms) in WORKERS {

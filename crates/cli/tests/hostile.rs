@@ -138,7 +138,7 @@ fn headers_and_metrics_connections_are_limited() {
 }
 
 #[test]
-fn a_batch_that_is_rebuilt_for_its_provenance_counts_with_its_new_size() {
+fn a_batch_that_is_rebuilt_without_forged_attributes_counts_against_the_quota_with_its_new_size() {
     let teams = Teams::start(1);
     let topic =
         teams.by("a.lead", "topic create a.in --partitions 1 -o json").ok().object()["topic_id"].as_u64().unwrap();

@@ -41,7 +41,7 @@ fn handled_offsets(cluster: &Cluster, options: &str) -> Vec<u64> {
 }
 
 #[test]
-fn the_key_goes_on_once_the_hung_message_is_a_dead_letter() {
+fn later_messages_of_a_key_are_handled_once_the_message_whose_handler_hangs_is_dead_lettered() {
     let cluster = Cluster::start(1);
     cluster.line("topic create dead").ok();
     assert_eq!(handled_offsets(&cluster, "--ordered --dead-letter-topic dead --max-attempts 2"), [1, 2]);
@@ -51,6 +51,6 @@ fn the_key_goes_on_once_the_hung_message_is_a_dead_letter() {
 }
 
 #[test]
-fn without_a_limit_on_attempts_the_hung_message_gets_a_new_call() {
+fn without_a_limit_on_attempts_the_message_whose_handler_hangs_is_handled_again() {
     assert_eq!(handled_offsets(&Cluster::start(1), "--ordered"), [0, 1, 2]);
 }

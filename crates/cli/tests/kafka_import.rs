@@ -34,7 +34,7 @@ fn differences(cluster: &Cluster, file: &str) -> Vec<String> {
 }
 
 #[test]
-fn topics_get_their_effective_settings_and_every_difference_is_listed() {
+fn kafka_import_creates_topics_with_their_effective_settings_and_compare_lists_each_difference() {
     let cluster = Cluster::start(1);
     assert_eq!(kafka(&cluster, "import --dry-run", DESCRIBED).ok().objects().len(), 2);
     assert_eq!(differences(&cluster, DESCRIBED), ["events topic exists missing", "state topic exists missing"]);
@@ -63,7 +63,7 @@ fn topics_get_their_effective_settings_and_every_difference_is_listed() {
 }
 
 #[test]
-fn an_incomplete_file_creates_nothing() {
+fn kafka_import_creates_nothing_from_an_incomplete_file() {
     let cluster = Cluster::start(1);
     for (file, cause) in [
         (DESCRIBED.replace("All configs", "Dynamic configs"), "--all"),
@@ -76,7 +76,7 @@ fn an_incomplete_file_creates_nothing() {
 }
 
 #[test]
-fn a_setting_without_effect_is_shown_and_diagnosed() {
+fn a_kafka_setting_without_effect_is_flagged_by_topic_get_and_diagnose() {
     let cluster = Cluster::start(1);
     cluster.line("topic create t --kafka-setting message.timestamp.after.max.ms=5").ok();
     let shown = || {
@@ -90,7 +90,7 @@ fn a_setting_without_effect_is_shown_and_diagnosed() {
 }
 
 #[test]
-fn an_import_beside_a_killed_node_creates_every_topic() {
+fn kafka_import_creates_every_topic_while_a_node_is_down() {
     let cluster = Cluster::start(3);
     cluster.line("dev kill 1").ok();
     kafka(&cluster, "import", DESCRIBED).ok();

@@ -41,7 +41,7 @@ fn keys_keep_the_partition_that_their_producer_chose() {
 }
 
 #[test]
-fn a_redrive_after_an_update_without_growth_keeps_the_partition_that_the_producer_chose() {
+fn a_redrive_keeps_the_producers_partition_after_a_topic_update_that_adds_no_partitions() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     run("quorate topic create source --partitions 2; quorate topic update source --partitions 4
@@ -56,7 +56,7 @@ fn a_redrive_after_an_update_without_growth_keeps_the_partition_that_the_produce
 }
 
 #[test]
-fn a_binary_key_that_an_sdk_places_by_its_base64_is_counted() {
+fn a_metric_counts_binary_keys_that_an_sdk_puts_into_another_partition_than_kafka_would() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     run("quorate topic create copy --partitions 4 --partitioner murmur2");

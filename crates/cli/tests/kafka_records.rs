@@ -43,7 +43,7 @@ fn fetch(cluster: &Cluster, topic: &str) -> KafkaBatch {
 }
 
 #[test]
-fn commands_show_the_view_and_copies_keep_the_whole_batch() {
+fn commands_show_kafka_records_as_messages_and_backups_and_mirrors_keep_the_batch_unchanged() {
     let source = Cluster::start(1);
     source.line("topic create orders --partitions 1").ok();
     source.line("subscription create work --topic orders").ok();
@@ -91,7 +91,7 @@ fn commands_show_the_view_and_copies_keep_the_whole_batch() {
 }
 
 #[test]
-fn a_compacted_topic_names_each_record_without_a_key() {
+fn a_compacted_topic_refuses_a_batch_and_lists_each_of_its_records_without_a_key() {
     let cluster = Cluster::start(1);
     cluster.line("topic create prices --partitions 1 --compact").ok();
     let record = |has_key: bool| KafkaRecord { key: has_key.then(|| "k".into()), ..KafkaRecord::of("v") };

@@ -15,7 +15,7 @@ fn read(cluster: &Cluster, topic: &str) -> Option<Vec<(u64, Vec<u8>)>> {
 }
 
 #[test]
-fn copies_and_ledgers_get_the_message_that_waits_behind_an_open_transaction() {
+fn backups_mirrors_and_ledgers_get_a_message_that_was_published_behind_an_open_transaction() {
     let source = Cluster::start(1);
     let directory = tempfile::tempdir().unwrap();
     let run = |commands: &str| typed(&source, directory.path(), commands).ok();

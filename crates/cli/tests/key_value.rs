@@ -51,7 +51,7 @@ fn values_are_put_compared_listed_and_deleted_at_any_node() {
 }
 
 #[test]
-fn wrong_input_is_refused_and_no_other_command_uncovers_an_older_value() {
+fn wrong_kv_input_is_refused_and_no_deletion_can_bring_back_a_keys_older_value() {
     let cluster = Cluster::start(1);
     cluster.line("topic create plain").ok();
     cluster.line("topic create accounts --keyed").ok();

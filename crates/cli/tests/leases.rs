@@ -139,7 +139,7 @@ fn busy_workers_get_each_message_once_while_leadership_moves() {
 }
 
 #[test]
-fn a_leader_that_stops_while_acks_are_in_flight_passes_on_the_other_leases() {
+fn a_leader_that_stops_while_acks_are_in_flight_passes_its_unacknowledged_leases_to_the_next() {
     let cluster = with_subscription("--ack-deadline 10m");
     for _ in 0..3 {
         let lines = "held\n".repeat(200);

@@ -40,7 +40,7 @@ impl Setup {
 
 /// The fixture was verified with Go's `golang.org/x/mod/sumdb/tlog` and `note`. Never regenerate it.
 #[test]
-fn the_golden_proof_verifies_and_no_field_of_it_can_change() {
+fn the_golden_proof_verifies_and_fails_if_any_of_its_fields_is_changed() {
     let user = User::new();
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/ledger");
     let path = user.home().join("proof");
@@ -85,7 +85,7 @@ fn the_golden_proof_verifies_and_no_field_of_it_can_change() {
 }
 
 #[test]
-fn an_interrupted_signer_signs_the_same_tree_and_another_history_is_refused() {
+fn an_interrupted_signer_signs_the_same_tree_and_a_topic_with_changed_messages_is_refused() {
     let setup = Setup::new(Cluster::start(1));
     let run = |commands: &str| setup.run(commands);
     run("quorate ledger run t --store store --key k.audit --once").fails(1, &["private key"]);

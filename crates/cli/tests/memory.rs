@@ -29,7 +29,7 @@ fn an_idle_replica_takes_less_than_70_kib() {
 
 /// Each reader fills its socket and stops. Unreserved, their messages would take about 200 MiB of one node.
 #[test]
-fn paused_readers_of_large_messages_stay_near_the_budget() {
+fn paused_readers_of_large_messages_take_little_more_memory_than_the_read_ahead_budget() {
     const READERS: usize = 150;
     const GROWTH_MIB_MAX: u64 = 110;
     let cluster = Cluster::start(1);

@@ -57,7 +57,7 @@ fn a_cancelled_message_is_delivered_neither_after_a_failover_nor_a_seek_nor_a_re
 
 /// With an ordering key, the worker has taken the later jobs, and they wait behind the running one.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_busy_worker_gives_up_its_prefetched_jobs_and_on_request_its_running_one() {
+async fn cancelling_recalls_a_workers_prefetched_job_and_with_even_if_running_its_running_job() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     let messages = client.messages();
@@ -104,7 +104,7 @@ async fn a_busy_worker_gives_up_its_prefetched_jobs_and_on_request_its_running_o
 }
 
 #[test]
-fn a_queue_frees_a_cancelled_job_as_handled() {
+fn a_queue_removes_a_cancelled_job_without_counting_it_as_lost() {
     let cluster = Cluster::start(1);
     cluster.line("topic create jobs --queue --retention-acknowledged 0s").ok();
     cluster.line("subscription create work -t jobs").ok();
@@ -120,7 +120,7 @@ fn a_queue_frees_a_cancelled_job_as_handled() {
 }
 
 #[test]
-fn an_unknown_state_has_its_reason() {
+fn message_status_gives_the_reason_why_a_state_is_unknown() {
     let cluster = Cluster::start(1);
     cluster.line("topic create events --partitions 1").ok();
     let early = id(cluster.line("pub events early -o json"));
@@ -138,7 +138,7 @@ fn an_unknown_state_has_its_reason() {
 }
 
 #[test]
-fn the_step_of_a_saga_is_not_cancelled() {
+fn cancelling_the_message_of_a_saga_step_is_refused() {
     let cluster = Cluster::start(1);
     cluster.line("topic create shop.sagas --keyed --partitions 1").ok();
     cluster.line("subscription create shop.do.pay -t shop.sagas").ok();
@@ -147,7 +147,7 @@ fn the_step_of_a_saga_is_not_cancelled() {
 }
 
 #[test]
-fn a_message_that_an_earlier_filter_has_skipped_is_not_done() {
+fn a_message_that_an_earlier_filter_skipped_is_not_listed_as_done() {
     let cluster = Cluster::start(1);
     cluster.line("topic create jobs --partitions 1").ok();
     cluster.line("subscription create work -t jobs --filter size>4").ok();

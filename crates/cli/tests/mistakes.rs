@@ -52,7 +52,7 @@ fn a_delay_beyond_the_retention_fails_only_its_own_message() {
 }
 
 #[test]
-fn prune_spares_what_the_broker_has_created() {
+fn apply_prune_spares_the_resources_that_the_broker_created_itself() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     run("quorate topic create dead; quorate pub dead x --key k; quorate topic create shop.sagas --keyed
@@ -65,7 +65,7 @@ quorate group seek reports --topic dead --to earliest; quorate subscription get 
 }
 
 #[test]
-fn the_words_of_other_brokers_lead_to_the_right_command() {
+fn command_names_from_other_brokers_work_or_lead_to_the_right_command() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     run("quorate topic create mails; quorate subscription create sender --topic mails; quorate produce mails a b c
@@ -79,7 +79,7 @@ quorate group seek reports --topic mails --to earliest; quorate topic list; quor
 }
 
 #[test]
-fn a_detached_demo_runs_and_its_stuck_saga_is_found_until_it_is_skipped() {
+fn diagnose_reports_the_stuck_saga_of_a_detached_demo_until_its_step_is_skipped() {
     let cluster = Cluster::start_with(1, &["--demo"]);
     let is_found = || cluster.line("diagnose transactions --watch 0s").text().contains("saga ls demo --stuck");
     eventually("the saga is stuck", || is_found().then_some(()));

@@ -74,7 +74,7 @@ impl Teams {
 }
 
 #[test]
-fn a_careless_team_reaches_its_shares_and_a_quiet_one_sees_no_error() {
+fn a_careless_team_uses_up_its_part_of_each_limit_and_another_team_sees_no_error() {
     let cluster = Cluster::start(3);
     for node in 1..=3 {
         let settings = [
@@ -127,7 +127,7 @@ fn a_careless_team_reaches_its_shares_and_a_quiet_one_sees_no_error() {
 }
 
 #[test]
-fn a_team_gets_all_of_a_configured_limit_unless_shares_are_asked_for() {
+fn a_team_may_use_all_of_a_configured_limit_unless_share_configured_is_set() {
     let cluster = Cluster::start(1);
     cluster.reconfigure(1, &[("limits", "readers", Some("40")), ("limits", "partitions_per_node", Some("40"))]);
     cluster.wait_healthy();

@@ -63,7 +63,7 @@ fn apply_works_at_a_node_of_0_2_0() {
 }
 
 #[test]
-fn a_list_by_revision_fails_where_a_node_of_0_4_0_would_give_another_order() {
+fn kv_ls_by_revision_fails_at_a_node_of_0_4_0_if_the_list_has_several_pages() {
     let cluster = Cluster::start(1);
     let node = OlderNode::in_front_of(&cluster, "1877a60");
     let list = format!("kv ls s --by-revision --keys-only --server {}", node.address);
@@ -78,7 +78,7 @@ fn a_list_by_revision_fails_where_a_node_of_0_4_0_would_give_another_order() {
 }
 
 #[test]
-fn a_list_newest_first_fails_where_a_node_of_0_4_0_would_give_the_oldest() {
+fn message_ls_newest_first_fails_at_a_node_of_0_4_0_instead_of_listing_the_oldest() {
     let cluster = Cluster::start(1);
     cluster.line("topic create jobs --partitions 1").ok();
     cluster.line("subscription create workers --topic jobs").ok();
@@ -97,7 +97,7 @@ fn a_list_newest_first_fails_where_a_node_of_0_4_0_would_give_the_oldest() {
 }
 
 #[test]
-fn a_start_at_unhandled_jobs_says_how_to_reach_feature_level_5() {
+fn subscribing_from_unhandled_jobs_at_an_older_node_says_how_to_reach_feature_level_5() {
     let cluster = Cluster::start(1);
     let node = OlderNode::in_front_of(&cluster, "a5b0f98");
     cluster.line("topic create jobs --queue").ok();
@@ -106,7 +106,7 @@ fn a_start_at_unhandled_jobs_says_how_to_reach_feature_level_5() {
 }
 
 #[test]
-fn a_start_of_an_interval_is_not_sent_to_a_node_that_would_ignore_it() {
+fn a_schedule_with_a_start_time_is_not_sent_to_an_older_node_that_would_ignore_it() {
     let cluster = Cluster::start(1);
     let node = OlderNode::in_front_of(&cluster, "1877a60");
     cluster.line("topic create bills").ok();

@@ -15,7 +15,7 @@ fn publishers(read: impl Fn() -> Vec<Value>, count: usize) -> Vec<Value> {
 }
 
 #[test]
-fn the_publisher_survives_routes_transactions_dead_letters_deletions_and_copies() {
+fn a_messages_publisher_id_survives_routes_transactions_dead_letters_deletions_and_restores() {
     let teams = Teams::start(3);
     let admin = |line: &str| teams.by("admin", line).ok();
     for topic in ["a.in", "a.copy", "a.dead"] {
@@ -63,7 +63,7 @@ fn the_publisher_survives_routes_transactions_dead_letters_deletions_and_copies(
 }
 
 #[test]
-fn an_open_cluster_names_no_publisher() {
+fn messages_in_an_open_cluster_have_no_publisher_id() {
     let cluster = Cluster::start(1);
     cluster.line("topic create open").ok();
     cluster.line("pub open one").ok();

@@ -88,17 +88,17 @@ async fn back_up_while_draining(hold_yields: bool) -> (u64, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_queue_holds_the_jobs_that_a_backup_still_has_to_read() {
+async fn a_queue_keeps_the_acknowledged_jobs_that_a_running_backup_still_has_to_read() {
     assert_eq!(back_up_while_draining(false).await, (0, JOBS));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_takes_a_new_cut_if_a_queue_has_freed_jobs_that_it_lacks() {
+async fn a_backup_takes_newer_positions_if_a_queue_has_removed_jobs_that_it_had_not_read() {
     assert_eq!(back_up_while_draining(true).await, (JOBS, 0), "jobs are neither handled nor waiting");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_standby_keeps_its_synced_jobs_and_which_are_handled_until_a_newer_sync() {
+async fn a_mirrored_queue_keeps_its_jobs_and_their_states_until_a_newer_sync_completes() {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
     source.line("topic create jobs --queue --unhandled keep").ok();
@@ -144,7 +144,7 @@ async fn diagnose_names_a_caller_that_copies_a_queue_with_an_older_command() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_copy_of_an_older_command_has_no_backlog_of_finished_or_cancelled_jobs_in_any_lane() {
+async fn a_backup_by_an_older_command_restores_no_finished_or_cancelled_job_of_any_priority_or_delay() {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
     let location = source.user().home().join("b").display().to_string();

@@ -12,7 +12,7 @@ fn partition(cluster: &Cluster, topic: &str) -> Value {
 }
 
 #[test]
-fn wrong_settings_are_refused_with_their_cause() {
+fn wrong_settings_for_queues_and_compaction_are_refused_with_their_cause() {
     let cluster = Cluster::start(1);
     for (options, code, cause) in [
         ("--queue --compact", 1, "a compacted topic keeps the last message of each key"),
@@ -106,7 +106,7 @@ fn a_first_subscription_gets_the_waiting_jobs_and_one_slow_job_blocks_no_publish
 }
 
 #[test]
-fn a_mirror_skips_the_messages_that_a_queue_has_freed() {
+fn a_mirror_skips_the_jobs_that_its_source_queue_has_already_removed() {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
     source.line("topic create jobs --queue --retention-acknowledged 0s").ok();
@@ -127,7 +127,7 @@ fn a_mirror_skips_the_messages_that_a_queue_has_freed() {
 }
 
 #[test]
-fn unhandled_jobs_are_reported_with_the_command_that_gets_them_and_a_deletion_names_what_goes() {
+fn unhandled_jobs_are_reported_with_a_working_remedy_and_topic_delete_lists_what_it_deleted() {
     let cluster = Cluster::start(1);
     cluster.line("topic create plain --unhandled keep").fails(1, &["only a queue"]);
     cluster.line("topic create jobs --queue").ok();

@@ -18,7 +18,7 @@ fn delete_last(cluster: &Cluster, topic: &str, key: &str) {
 }
 
 #[test]
-fn a_mirror_has_the_keys_of_its_source_whichever_has_compacted_before_a_deletion() {
+fn a_mirror_has_the_values_of_its_source_whichever_side_compacted_before_a_deletion() {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
     let topics = ["there", "here"];
@@ -58,7 +58,7 @@ fn remove_segments_of(source: &Cluster, commands: &str) {
 }
 
 #[test]
-fn a_restore_that_continues_with_a_newer_run_revives_no_key() {
+fn a_restore_that_resumes_with_a_newer_backup_run_brings_back_no_deleted_key() {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
     let home = source.user().home();
@@ -95,7 +95,7 @@ fn delete_and_trim(source: &Cluster) {
 }
 
 #[test]
-fn a_mirror_drops_only_the_deleted_message_among_those_that_its_source_has_trimmed() {
+fn a_mirror_drops_a_deleted_message_but_keeps_those_that_only_retention_removed() {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
     source.line("topic create t --partitions 1").ok();
@@ -114,7 +114,7 @@ fn a_mirror_drops_only_the_deleted_message_among_those_that_its_source_has_trimm
 }
 
 #[test]
-fn a_restore_that_continues_with_a_newer_run_drops_only_the_deleted_message_before_that_run() {
+fn a_resumed_restore_removes_a_deleted_message_but_keeps_those_that_only_retention_removed() {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
     let home = source.user().home();
@@ -135,7 +135,7 @@ quorate backup create b",
 }
 
 #[test]
-fn a_partly_restored_topic_shows_no_deleted_message_and_a_stream_keeps_its_version() {
+fn a_restore_never_imports_the_events_of_a_deleted_stream_and_keeps_its_version() {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
     let home = source.user().home();

@@ -24,7 +24,7 @@ fn create_as_kafka(cluster: &Cluster, name: u8, replicas: u8) {
 }
 
 #[test]
-fn two_replicas_become_three_for_kafka_and_are_reported_elsewhere() {
+fn a_replication_factor_of_two_becomes_three_for_kafka_and_gives_native_clients_a_warning() {
     let cluster = Cluster::start(3);
     create_as_kafka(&cluster, b'k', 2);
     assert_eq!(cluster.line("topic get k -o json").ok().object()["replication_factor"], 3);
@@ -39,7 +39,7 @@ fn two_replicas_become_three_for_kafka_and_are_reported_elsewhere() {
 }
 
 #[test]
-fn a_rebuild_ends_although_the_partition_gets_more_than_the_catch_up_limit() {
+fn a_replica_rebuild_finishes_although_publishers_write_faster_than_the_catch_up_limit() {
     let cluster = Cluster::start(3);
     cluster.line("dev kill all").ok();
     let _nodes = [1, 2, 3].map(|node| cluster.start_server(node, &["limits.catch_up_bytes_per_second=1MiB/s"]));

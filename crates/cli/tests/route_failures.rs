@@ -56,7 +56,7 @@ fn a_redrive_applies_the_condition_of_its_route() {
 }
 
 #[test]
-fn skipped_messages_are_all_counted_but_share_their_warnings() {
+fn a_route_counts_every_message_that_it_skips_but_logs_only_a_few_warnings() {
     let cluster = cluster_with(1, &["orders", "large"]);
     publish(&cluster, "orders", &[r#"{"total":500}"#; 1_000]);
     cluster.line("route create r --from orders --to large --start earliest --key json.customer").ok();
@@ -109,7 +109,7 @@ fn a_route_waits_if_more_messages_fail_than_the_dead_letter_outbox_holds() {
 }
 
 #[test]
-fn a_long_error_does_not_block_dead_letters() {
+fn a_long_route_error_is_truncated_so_that_its_dead_letter_is_stored() {
     let cluster = cluster_with(1, &["in", "out", "odd"]);
     let name = "n".repeat(256);
     cluster.line(&format!("route create r --from in --to out --set {name}=json[json.key] --dead-letters odd")).ok();
@@ -119,7 +119,7 @@ fn a_long_error_does_not_block_dead_letters() {
 }
 
 #[test]
-fn the_largest_default_message_reaches_the_most_destinations() {
+fn a_message_of_the_default_size_limit_reaches_all_16_destinations_of_a_route() {
     let names: Vec<String> = (0..16).map(|number| format!("copy{number}")).collect();
     let cluster = cluster_with(1, &names.iter().map(String::as_str).chain(["in"]).collect::<Vec<_>>());
     cluster.line(&format!("route create r --from in --by all --to {}", names.join(" --to "))).ok();

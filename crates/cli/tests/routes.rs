@@ -95,7 +95,7 @@ fn routes_filter_and_transform_messages() {
 }
 
 #[test]
-fn each_message_arrives_once_and_keys_keep_their_order_while_leaders_are_killed() {
+fn a_route_copies_each_message_once_and_in_key_order_while_leaders_are_killed() {
     const COUNT: usize = 20_000;
     let cluster = Cluster::start(3);
     for topic in ["source", "one", "two", "copy"] {

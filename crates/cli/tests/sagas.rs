@@ -280,7 +280,7 @@ async fn services_exchange_requests_events_and_tasks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_event_is_stored_once_for_its_id_and_key() {
+async fn an_event_with_a_repeated_deduplication_id_and_key_is_stored_once() {
     let cluster = Cluster::start(1);
     let bus = Bus::open(cluster.client(), "shop", "till").await.unwrap();
     for (key, event) in [("ann", "first"), ("ann", "repeated"), ("bob", "other key")] {

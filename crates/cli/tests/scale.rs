@@ -14,7 +14,7 @@ use quorate_client::{Client, Executed, Message, Reason, Request, Start, TopicSpe
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_sdk_keeps_its_promises_when_it_saves_work() {
+async fn the_sdk_loads_topics_on_demand_keeps_key_order_and_answers_concurrent_requests_separately() {
     let cluster = Cluster::start(1);
     let connect = || Client::builder().servers(cluster.servers()).build().unwrap();
     let admin = connect();

@@ -52,7 +52,7 @@ fn a_schedule_publishes_each_occurrence_once_while_its_leaders_are_killed() {
 }
 
 #[test]
-fn wrong_input_names_its_field_and_creates_nothing() {
+fn wrong_input_for_a_schedule_names_its_field_and_creates_nothing() {
     let cluster = Cluster::start(1);
     cluster.line("topic create jobs --max-message-bytes 1KiB").ok();
     cluster.line("topic create prices --compact").ok();
@@ -110,7 +110,7 @@ fn apply_and_http_manage_the_same_schedules() {
 }
 
 #[test]
-fn a_schedule_publishes_as_its_owner_and_stops_at_a_revocation() {
+fn a_schedule_publishes_as_its_owner_and_stops_when_that_owners_grant_is_revoked() {
     let teams = Teams::start(1);
     teams.by("b.lead", "topic create b.inbox --partitions 1").ok();
     let create = "--topic b.inbox --every 1s --missed all --data hello";
@@ -141,7 +141,7 @@ fn a_schedule_publishes_as_its_owner_and_stops_at_a_revocation() {
 }
 
 #[test]
-fn closing_and_diagnose_name_what_has_no_owner_and_a_take_over_changes_only_the_owner() {
+fn ownerless_schedules_and_subscriptions_are_reported_and_a_take_over_changes_only_the_owner() {
     let cluster = Cluster::start(1);
     for line in [
         "topic create bills --partitions 1",
@@ -192,7 +192,7 @@ fn a_restored_and_a_promoted_schedule_continue_without_a_gap_or_a_repetition() {
 }
 
 #[test]
-fn an_interval_counts_from_its_start_until_that_is_removed() {
+fn a_schedules_interval_counts_from_its_start_time_until_that_is_removed() {
     let cluster = Cluster::start(1);
     cluster.line("topic create bills").ok();
     let first_two = |line: &str| {
@@ -211,7 +211,7 @@ fn an_interval_counts_from_its_start_until_that_is_removed() {
 }
 
 #[test]
-fn a_misleading_timing_works_with_a_warning_and_a_repeated_apply_changes_nothing() {
+fn a_misleading_interval_or_cron_is_accepted_with_a_warning_and_a_second_apply_changes_nothing() {
     let cluster = Cluster::start(1);
     cluster.line("topic create bills").ok();
     let monthly = cluster.line("schedule create monthly --topic bills --every 1month --dry-run").ok();
@@ -226,7 +226,7 @@ fn a_misleading_timing_works_with_a_warning_and_a_repeated_apply_changes_nothing
 }
 
 #[test]
-fn a_task_without_data_is_published_as_null_from_any_front_end() {
+fn a_scheduled_task_without_data_is_published_with_the_data_null() {
     let cluster = Cluster::start(1);
     cluster.line("topic create shop.tasks").ok();
     let message = json!({ "attributes": { "task": "report" } });
@@ -239,7 +239,7 @@ fn a_task_without_data_is_published_as_null_from_any_front_end() {
 }
 
 #[test]
-fn a_pause_counts_what_a_full_queue_has_held_up_and_copies_keep_the_count_and_the_start() {
+fn pausing_counts_occurrences_blocked_by_a_full_queue_as_dropped_and_copies_keep_that_count() {
     let source = Cluster::start(1);
     let mirror = Cluster::start(1);
     let restored = Cluster::start(1);

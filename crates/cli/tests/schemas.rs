@@ -41,7 +41,7 @@ fn stored(cluster: &Cluster, topic: &str) -> String {
 }
 
 #[test]
-fn every_kind_of_publisher_is_refused_with_the_field_also_after_a_failover() {
+fn a_schema_violation_is_refused_with_its_field_in_every_protocol_even_after_a_failover() {
     let cluster = with_orders(3);
     cluster.line("topic create other").ok();
     for server in cluster.servers() {
@@ -66,7 +66,7 @@ fn every_kind_of_publisher_is_refused_with_the_field_also_after_a_failover() {
 }
 
 #[test]
-fn a_refusal_by_a_store_or_a_stream_names_the_field_of_its_request() {
+fn a_schema_violation_in_a_store_or_a_stream_names_the_field_of_the_request() {
     let cluster = with_orders(1);
     run(&cluster, "quorate kv create prices; quorate schema attach order prices").ok();
     run(&cluster, "quorate topic create accounts --keyed; quorate schema attach order accounts").ok();
@@ -215,7 +215,7 @@ fn a_protobuf_file_gets_its_imports_from_the_directories_around_it_or_from_a_des
 }
 
 #[test]
-fn a_backward_compatible_schema_grows_and_a_stored_definition_uses_no_revision() {
+fn a_backward_compatible_schema_can_be_widened_and_a_known_definition_reuses_its_revision() {
     let cluster = with_orders(1);
     let put = |text: &str, flags| {
         cluster.line(&format!("schema put order {} -o json{flags}", save(&cluster, "a.json", text)))

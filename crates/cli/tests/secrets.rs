@@ -70,7 +70,7 @@ fn a_password_belongs_to_one_key_is_never_stored_and_is_restored() {
 }
 
 #[test]
-fn salvage_has_passwords_only_with_access() {
+fn salvage_includes_passwords_only_with_the_option_with_access() {
     let teams = Teams::start(1);
     let copy = Cluster::start(1);
     let file = teams.file("password");

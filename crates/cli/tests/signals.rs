@@ -29,7 +29,7 @@ fn wait_for_handler(process: &Running) {
 }
 
 #[test]
-fn a_node_and_a_gateway_outlast_sighup_and_name_the_signal_that_stops_them() {
+fn a_node_and_a_gateway_survive_sighup_and_log_the_signal_that_stops_them() {
     let cluster = Cluster::start(1);
     let path = |name: &str| cluster.user().home().join(name);
     cluster.line("dev kill 1").ok();

@@ -30,7 +30,7 @@ fn numbers(numbers: impl IntoIterator<Item = u64>) -> Vec<Message> {
 }
 
 #[test]
-fn the_commands_of_streams_work_and_mistakes_are_reported() {
+fn stream_commands_append_and_read_events_and_refuse_wrong_versions_and_topics() {
     let cluster = Cluster::start(3);
     let commands = r#"quorate topic create accounts --keyed --partitions 3
 version=$(quorate stream append accounts a-17 opened --expect none)
@@ -184,7 +184,7 @@ async fn a_failing_event_blocks_only_its_own_stream_until_the_projection_resumes
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_would_load_differently_is_skipped() {
+async fn a_snapshot_that_does_not_survive_serialization_is_refused_or_ignored() {
     #[derive(Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
     struct Cached {
         #[serde(skip_deserializing)]

@@ -80,7 +80,7 @@ fn assert_each_once(expected: &[i64], read: impl Fn() -> Vec<i64>) {
 
 /// Follows the steps of docs/operating/mirrors.md.
 #[test]
-fn a_planned_switch_neither_repeats_nor_loses_an_occurrence() {
+fn a_planned_switch_to_a_mirror_neither_repeats_nor_loses_an_occurrence_of_a_schedule() {
     let webhook = Webhook::start();
     let old = source(&webhook);
     let new = Cluster::start(1);
@@ -114,7 +114,7 @@ fn a_planned_switch_neither_repeats_nor_loses_an_occurrence() {
 }
 
 #[test]
-fn a_copy_names_its_schedules_and_pushes_and_can_start_them_paused() {
+fn restore_and_promote_list_the_schedules_and_push_subscriptions_and_can_start_them_paused() {
     let webhook = Webhook::start();
     let original = source(&webhook);
     let promoted = Cluster::start(1);

@@ -94,7 +94,7 @@ fn revoking_a_grant_stops_subscriptions_and_routes_without_losing_messages() {
 }
 
 #[test]
-fn tenants_are_isolated_in_ids_provenance_keys_and_quotas() {
+fn teams_are_isolated_in_transaction_ids_source_attributes_keys_and_quotas() {
     let teams = Teams::start(1);
     for (key, topic) in [("a", "a.dead"), ("a", "a.own"), ("b", "b.orders"), ("b", "b.shared")] {
         teams.by(&format!("{key}.lead"), &format!("topic create {topic} --partitions 1")).ok();

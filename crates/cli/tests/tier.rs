@@ -57,7 +57,7 @@ fn a_local_retention_is_set_declared_and_refused_where_it_has_no_effect() {
 }
 
 #[test]
-fn nothing_moves_until_all_nodes_share_the_store_and_an_erasure_leaves_no_file_of_a_killed_node() {
+fn tiering_waits_until_all_nodes_share_the_store_and_an_erasure_removes_unfinished_uploads() {
     let cluster = Cluster::start(3);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     let shared = store(&cluster);
@@ -140,7 +140,7 @@ fn an_encrypted_node_uploads_nothing_without_a_key() {
 }
 
 #[test]
-fn a_disk_snapshot_from_before_an_erasure_reaches_the_objects_that_are_left() {
+fn a_disk_snapshot_from_before_an_erasure_is_salvaged_with_the_tiers_rewritten_objects() {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
     let home = source.user().home();

@@ -17,7 +17,7 @@ fn settings(cluster: &Cluster, topic: &str) -> Option<Map<String, Value>> {
 }
 
 #[test]
-fn every_setting_survives_a_restart_a_restore_and_a_mirror() {
+fn every_topic_setting_survives_a_restart_a_restore_and_a_mirror() {
     let source = Cluster::start(2);
     let target = Cluster::start(2);
     let changeable = |number: u32| {

@@ -267,7 +267,7 @@ async fn concurrent_commits_share_an_rpc_but_have_independent_outcomes() {
 }
 
 #[test]
-fn commit_and_hold_take_messages_the_same_way() {
+fn transaction_commit_and_hold_accept_messages_from_the_same_kinds_of_input() {
     let cluster = Cluster::start(1);
     let script = r#"
 quorate topic create a > /dev/null

@@ -442,7 +442,7 @@ async fn open_streams_read_and_deliver_added_partitions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_node_leads_only_after_a_healthy_period() {
+async fn a_restarted_node_gets_its_leadership_back_only_after_it_has_been_up_for_some_seconds() {
     let mut cluster = Cluster::start(3).await;
     let first = cluster.place(1).client;
     create(&first, "books", 1).await;

@@ -59,7 +59,7 @@ fn the_memory_budget_is_divided_among_components() {
 }
 
 #[test]
-fn callers_have_shares_of_a_configured_limit_only_on_request() {
+fn an_explicitly_configured_limit_is_divided_among_callers_only_with_share_configured() {
     let unshared = |flags: &[&str]| load(LEAST, &[], flags).unwrap().limits.unshared;
     assert_eq!(unshared(&["limits.memory_bytes=1GiB", "limits.receive_bytes=auto"]), Default::default());
     let configured = unshared(&["limits.readers=9", "limits.in_flight_bytes=1GiB"]);

@@ -118,7 +118,7 @@ fn two_listeners_on_one_port_cause_a_warning_for_any_address_notation() {
 }
 
 #[tokio::test]
-async fn the_data_directory_is_checked_without_changes() {
+async fn checking_a_data_directory_reports_its_owner_and_changes_no_file() {
     let parent = tempfile::tempdir().unwrap();
     let directory = parent.path().join("data/node-1");
     assert!(checked(&directory, &[]).unwrap().ends_with("data/node-1 will be created\n"));

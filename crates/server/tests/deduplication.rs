@@ -27,7 +27,7 @@ async fn update(address: &str, field: &str, seconds: Option<i64>) -> Result<i64,
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_id_counts_per_ordering_key_at_every_node_until_the_window_ends() {
+async fn a_deduplication_id_is_recognised_per_ordering_key_at_every_node_until_its_window_ends() {
     let cluster = Cluster::start(3).await;
     let [first, second, third] = [1, 2, 3].map(|node| cluster.place(node).client);
     assert_eq!(create(&first, "orders", 1).await.deduplication_window.unwrap().seconds, 600);

@@ -25,7 +25,7 @@ async fn accepted_delays(address: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_is_refused_for_one_long_delay_only_if_its_sdk_can_split_it() {
+async fn a_mixed_batch_with_a_delay_beyond_the_retention_is_refused_only_if_its_sdk_can_split_it() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     let id = nodes::watch_until(&address, |map| !map.cluster_id.is_empty()).await.cluster_id;
@@ -55,7 +55,7 @@ async fn a_batch_is_refused_for_one_long_delay_only_if_its_sdk_can_split_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_is_refused_for_one_long_delay_only_if_it_asks_for_that() {
+async fn a_mixed_transaction_with_a_delay_beyond_the_retention_is_refused_only_on_request() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     create(&address, "jobs", 1).await;

@@ -322,7 +322,7 @@ async fn a_pull_without_a_leader_fails_instead_of_finding_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crash_makes_a_dead_letter_only_of_a_delivery_that_runs_alone() {
+async fn a_subscriber_crash_dead_letters_a_message_only_in_a_last_attempt_that_runs_alone() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     for topic in ["orders", "dead"] {

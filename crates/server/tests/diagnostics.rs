@@ -152,7 +152,7 @@ async fn summaries_history_and_findings_cover_all_nodes_and_only_what_the_caller
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_subscriber_that_reads_nothing_is_reported_at_the_limit_of_memory() {
+async fn a_subscriber_that_reads_nothing_causes_the_finding_memory_limit_until_it_reads() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     create(&address, "films", 1).await;

@@ -115,7 +115,7 @@ async fn a_replica_on_a_nearly_full_disk_is_reported_as_incomplete_and_trims_its
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_compaction_names_a_full_disk_and_goes_on_when_there_is_space() {
+async fn a_compaction_reports_that_a_full_disk_blocks_it_and_continues_when_there_is_space() {
     let cluster = Cluster::start(3).await;
     let address = cluster.place(1).client;
     let compaction = Some(v1::Compaction::default());

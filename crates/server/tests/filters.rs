@@ -124,7 +124,7 @@ async fn a_filter_applies_only_to_its_own_subscription() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn thousands_of_skipped_messages_cost_no_credit() {
+async fn thousands_of_filtered_out_messages_use_none_of_a_subscribers_credit() {
     let mut cluster = Cluster::prepare(1);
     let node = cluster.try_start(1, &["listen.metrics=127.0.0.1:0"]).await.unwrap();
     let metrics = node.addresses().metrics.clone().unwrap();

@@ -121,7 +121,7 @@ async fn readiness_is_local_and_the_rolling_restart_probe_waits_for_peers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_node_at_a_time_gets_the_turn_to_stop() {
+async fn the_readiness_probe_with_reserve_lets_only_one_node_at_a_time_stop() {
     let mut cluster = Cluster::prepare(3);
     for id in 1..=3 {
         let node = cluster.try_start(id, &["listen.metrics=127.0.0.1:0"]).await.unwrap();

@@ -89,7 +89,7 @@ async fn a_watcher_gets_only_the_changes_of_its_topics() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whole_maps_are_sent_only_for_visible_changes_and_follow_grants() {
+async fn a_watcher_gets_a_whole_cluster_map_only_for_changes_that_its_grants_let_it_see() {
     let cluster = Cluster::start(1).await;
     let address = &cluster.place(1).client;
     for topic in ["a", "b"] {

@@ -27,7 +27,7 @@ async fn batches(address: &str, topic: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_calls_share_entries_and_each_gets_its_own_result() {
+async fn concurrent_publishes_and_acks_are_merged_and_each_call_gets_its_own_result() {
     let cluster = Cluster::start(3).await;
     let addresses = [1, 2, 3].map(|node| cluster.place(node).client);
     create(&addresses[0], "calls", 2).await;
@@ -83,7 +83,7 @@ async fn concurrent_calls_share_entries_and_each_gets_its_own_result() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn producers_that_share_entries_keep_their_order_and_idempotence() {
+async fn producers_whose_batches_share_a_log_entry_keep_their_order_and_idempotence() {
     let cluster = Cluster::start(3).await;
     let address = cluster.place(1).client;
     let topic = create(&address, "producers", 1).await.topic_id;

@@ -269,7 +269,7 @@ async fn messages_are_listed_newest_first_across_partitions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_newest_first_crosses_deleted_messages_and_limits_its_pages() {
+async fn a_newest_first_list_skips_deleted_messages_and_limits_the_size_of_its_pages() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     create(&address, "orders", 1).await;

@@ -66,7 +66,7 @@ async fn an_ordered_pull_gets_one_message_per_key_and_a_nack_loses_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wait_that_reaches_the_deadline_ends_with_an_empty_response() {
+async fn a_pull_whose_wait_exceeds_the_calls_deadline_returns_an_empty_response_in_time() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     create(&address, "orders", 1).await;
@@ -78,7 +78,7 @@ async fn a_wait_that_reaches_the_deadline_ends_with_an_empty_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiting_pull_is_sent_elsewhere_when_its_node_stops() {
+async fn a_waiting_pull_fails_with_draining_when_its_node_stops() {
     let mut cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     create(&address, "orders", 1).await;

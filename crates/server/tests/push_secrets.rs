@@ -63,7 +63,7 @@ async fn upgrade(cluster: &mut Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_skips_level_4_exports_push_secrets_until_an_administrator_ends_that() {
+async fn a_cluster_upgraded_from_level_3_exports_push_secrets_until_an_administrator_restricts_them() {
     let (mut cluster, admin, copier) = source_of_level(3).await;
     let address = cluster.place(1).client;
     let whole = exported(&address, &admin, true).await;

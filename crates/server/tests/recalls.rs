@@ -97,7 +97,7 @@ async fn a_cancel_recalls_a_prefetched_delivery_at_any_node() {
 
 /// The next leader can't recall a lease that it has taken over, because that lease belongs to no stream.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_of_leader_recalls_the_untaken_deliveries() {
+async fn a_change_of_leader_recalls_the_prefetched_deliveries() {
     let mut cluster = Cluster::start(3).await;
     create(&cluster.place(1).client, "jobs", 1).await;
     publish_with_retries(&cluster.place(1).client, "jobs", 0, "prefetched").await;

@@ -101,7 +101,7 @@ async fn late_frames_of_a_refused_request_do_not_close_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_of_addresses_is_accepted_as_the_authority() {
+async fn a_list_of_addresses_is_accepted_in_the_http2_authority_header() {
     let cluster = Cluster::start_one_with(&[]).await;
     let mut wire = Wire::connect(&cluster.place(1).client).await;
     let path = b"/quorate.v1.PublisherService/PublishStream";

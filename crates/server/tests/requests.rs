@@ -178,7 +178,7 @@ async fn a_replier_that_gives_up_at_the_timeout_yields_a_deadline_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_input_names_the_field_and_the_limit() {
+async fn invalid_input_for_requests_and_replies_names_the_field_and_the_limit() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     assert_eq!(refusal(&ask(&address, "", "x").await.unwrap_err()).1, "INVALID_NAME");

@@ -194,7 +194,7 @@ async fn a_saga_is_validated_and_each_call_is_safe_to_repeat() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stuck_sagas_are_listed_counted_and_skipped_and_deadlines_need_no_worker() {
+async fn stuck_sagas_are_listed_counted_and_skipped_and_a_deadline_ends_a_saga_without_a_worker() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     let shop = Shop::at(&address, "").await;
@@ -254,7 +254,7 @@ async fn stuck_sagas_are_listed_counted_and_skipped_and_deadlines_need_no_worker
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_claim_blocks_other_workers_and_operators_until_it_expires() {
+async fn a_claimed_saga_step_is_blocked_for_other_workers_and_operators_until_the_claim_expires() {
     let cluster = Cluster::start(1).await;
     let shop = Shop::at(&cluster.place(1).client, "").await;
     shop.start(saga("o", &[step("charge", "refund", 1, 1)])).await;
@@ -277,7 +277,7 @@ async fn a_claim_blocks_other_workers_and_operators_until_it_expires() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_success_is_accepted_after_an_outage_that_outlasts_its_claim() {
+async fn a_saga_steps_success_is_accepted_after_an_outage_that_outlasts_its_claim() {
     let mut cluster = Cluster::start(3).await;
     let shop = Shop::at(&cluster.place(1).client, "").await;
     shop.start(saga("o", &[step("charge", "refund", 1, 1)])).await;
@@ -327,7 +327,7 @@ async fn a_worker_can_change_sagas_only_at_its_own_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_search_for_the_last_state_is_limited() {
+async fn getting_a_saga_fails_if_too_many_foreign_events_follow_its_last_state() {
     let cluster = Cluster::start(1).await;
     let shop = Shop::at(&cluster.place(1).client, "").await;
     shop.start(saga("long", &[step("reserve", "", 1, 30_000)])).await;
@@ -351,7 +351,7 @@ async fn the_search_for_the_last_state_is_limited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_step_starts_after_the_history_and_misses_no_saga_that_waits() {
+async fn the_subscription_of_a_new_saga_step_skips_old_events_but_misses_no_waiting_saga() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     let shop = Shop::at(&address, "").await;
@@ -394,7 +394,7 @@ async fn an_action_in_a_saga_with_a_deadline_gets_one_further_attempt_from_level
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_late_claim_does_not_delay_the_further_attempt() {
+async fn the_extra_attempt_of_a_saga_with_a_deadline_is_not_delayed_after_a_late_claim() {
     let mut cluster = Cluster::start(1).await;
     let shop = Shop::at(&cluster.place(1).client, "").await;
     let deadline = Duration::from_secs(3_600).try_into().ok();

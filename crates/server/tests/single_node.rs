@@ -166,7 +166,7 @@ async fn a_lagging_reader_gets_an_error_when_its_topic_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_stay_on_one_partition_and_keyless_requests_rotate() {
+async fn messages_of_a_key_stay_in_one_partition_and_requests_without_keys_take_partitions_in_turn() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     create(&address, "books", 4).await;

@@ -40,7 +40,7 @@ async fn finish(address: &str) -> Result<u32, String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_can_go_back_until_a_held_upgrade_is_finished() {
+async fn every_node_can_return_to_the_older_version_until_a_held_upgrade_is_finished() {
     let mut cluster = Cluster::prepare(3);
     for id in 1..=3 {
         cluster.start_node_of_level(id, OLDER).await;
@@ -84,7 +84,7 @@ async fn a_new_cluster_has_no_upgrade_to_hold() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_has_the_level_of_its_oldest_founder() {
+async fn a_new_cluster_has_the_feature_level_of_its_oldest_initial_voter() {
     for older in 1..=3 {
         let mut cluster = Cluster::prepare(3);
         for id in 1..=3 {
@@ -98,7 +98,7 @@ async fn a_new_cluster_has_the_level_of_its_oldest_founder() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_joined_holds_an_upgrade_alone() {
+async fn hold_upgrade_on_a_single_joined_node_holds_the_upgrade_of_the_whole_cluster() {
     let mut cluster = Cluster::prepare(1);
     cluster.start_node_of_level(1, OLDER).await;
     let address = cluster.place(1).client;

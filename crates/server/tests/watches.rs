@@ -63,7 +63,7 @@ async fn two_jobs(address: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watched_job_that_a_new_filter_excludes_is_not_done() {
+async fn a_watched_job_that_a_new_filter_excludes_is_reported_as_unknown_instead_of_done() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     let jobs = two_jobs(&address).await;

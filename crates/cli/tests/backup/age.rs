@@ -3,7 +3,7 @@
 use crate::support::{Cluster, eventually, shell};
 
 #[test]
-fn a_late_backup_shows_in_the_metrics_and_in_diagnose_also_after_a_restart() {
+fn an_overdue_backup_shows_in_the_metrics_and_in_diagnose_even_after_a_restart() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     let metrics = || ["age", "alert_after"].map(|it| cluster.metric(&format!("quorate_backup_{it}_seconds ")));

@@ -5,7 +5,7 @@ use std::fs;
 use crate::support::{Cluster, eventually, shell, typed};
 
 #[test]
-fn the_certificate_authority_comes_back_for_an_administrator() {
+fn only_an_administrator_can_back_up_and_restore_the_certificate_authority() {
     let first = Cluster::start_with(1, &["--secure"]);
     let open = Cluster::start(3);
     let observed = Cluster::start(1);

@@ -46,7 +46,7 @@ fn a_backup_holds_blobs_until_their_messages_are_pruned_and_verifies_them() {
 }
 
 #[test]
-fn a_promoted_mirror_keeps_its_copy_for_as_long_as_a_message_names_it() {
+fn a_promoted_mirror_keeps_a_blob_for_as_long_as_a_message_refers_to_it() {
     let source = Cluster::start(1);
     let copy = Cluster::start(1);
     copy.reconfigure(1, &[("blobs", "grace_ms", Some("2s"))]);
@@ -69,7 +69,7 @@ fn a_promoted_mirror_keeps_its_copy_for_as_long_as_a_message_names_it() {
 }
 
 #[test]
-fn a_mirror_that_waits_for_one_blob_keeps_the_earlier_ones_through_a_clean_up() {
+fn a_mirror_that_is_stuck_on_one_blob_keeps_earlier_blobs_through_a_clean_up() {
     let source = Cluster::start(1);
     let copy = Cluster::start(1);
     copy.reconfigure(1, &[("blobs", "grace_ms", Some("2s"))]);
@@ -99,7 +99,7 @@ fn a_mirror_that_waits_for_one_blob_keeps_the_earlier_ones_through_a_clean_up() 
 }
 
 #[test]
-fn a_restore_takes_blobs_that_its_backup_lacks_from_the_store_or_says_that_they_are_missing() {
+fn a_restore_takes_blobs_that_its_backup_lacks_from_the_blob_store_or_reports_them() {
     let [source, sharing, other] = [(); 3].map(|()| Cluster::start(1));
     let home = source.user().home();
     sharing.reconfigure(1, &[("blobs", "store", store(&source).to_str())]);
@@ -126,7 +126,7 @@ fn a_restore_takes_blobs_that_its_backup_lacks_from_the_store_or_says_that_they_
 }
 
 #[test]
-fn a_blob_that_returns_is_backed_up_and_one_that_was_cleaned_up_is_missed_only_with_its_message() {
+fn a_backup_copies_a_blob_that_reappears_and_reports_a_missing_blob_only_if_its_message_exists() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands).ok();
     let store = store(&cluster);
@@ -147,7 +147,7 @@ fn a_blob_that_returns_is_backed_up_and_one_that_was_cleaned_up_is_missed_only_w
 }
 
 #[test]
-fn an_erasure_names_the_blob_of_a_deleted_message_until_it_is_removed() {
+fn a_strict_erasure_fails_until_the_blob_of_a_deleted_message_is_removed() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
     run("echo scan > f; quorate topic create scans; quorate pub scans --blob f; quorate cluster erase --wait --strict")

@@ -121,7 +121,7 @@ impl Store {
 }
 
 #[test]
-fn a_backup_lies_in_the_named_bucket_and_prefix_unless_it_has_an_earlier_place() {
+fn a_backup_uses_the_named_bucket_and_prefix_unless_it_exists_where_old_versions_put_it() {
     const ENCODED: &str = "backups/%E5%A4%87%E4%BB%BD/";
     const OF_HISTORY: &str = "AWS_ENDPOINT_URL=http://history.oss.invalid";
     let cluster = Cluster::start(1);

@@ -50,7 +50,7 @@ quorate pub orders e -k ada; quorate backup create b; quorate topic delete order
 }
 
 #[test]
-fn a_promotion_skips_lost_ids_and_records_the_offsets_for_failback() {
+fn a_promotion_skips_the_offsets_of_lost_messages_and_records_the_end_offsets_for_failback() {
     let first = Cluster::start(1);
     let second = Cluster::start(1);
     let home = first.user().home();
@@ -82,7 +82,7 @@ quorate subscription create billing --topic orders; quorate pub orders a b; quor
 }
 
 #[test]
-fn a_mirror_of_a_mirror_is_never_newer_than_its_source() {
+fn a_mirror_of_a_mirror_reports_the_sync_time_of_its_source_and_has_all_its_messages() {
     let first = Cluster::start(1);
     let second = Cluster::start(1);
     let third = Cluster::start(1);

@@ -44,7 +44,7 @@ quorate restore b --skip-offsets 1000; quorate dev kill all; quorate dev restart
 }
 
 #[test]
-fn a_reader_of_a_mirror_gets_nothing_from_its_promotion() {
+fn a_reader_of_a_mirror_receives_no_placeholder_when_the_mirror_is_promoted() {
     let source = Cluster::start(1);
     let copy = Cluster::start(1);
     shell(&source, source.user().home(), "quorate topic create orders --partitions 1; quorate pub orders a");
@@ -58,7 +58,7 @@ fn a_reader_of_a_mirror_gets_nothing_from_its_promotion() {
 }
 
 #[test]
-fn backups_mirrors_and_salvage_carry_gaps_also_pending_ones() {
+fn backups_mirrors_and_salvage_keep_offset_gaps_including_one_at_the_end_of_the_log() {
     let [source, mirrored, other] = [(); 3].map(|()| Cluster::start(1));
     let home = source.user().home();
     shell(
@@ -86,7 +86,7 @@ quorate topic delete orders; quorate restore 2 --skip-offsets 9; quorate backup 
 }
 
 #[test]
-fn a_released_exporter_gets_consecutive_placeholders_for_a_gap() {
+fn an_export_for_an_older_release_fills_an_offset_gap_with_placeholder_records() {
     use base64::Engine;
 
     let cluster = Cluster::start(1);
@@ -113,7 +113,7 @@ quorate topic delete orders; quorate restore b --skip-offsets 25000; quorate pub
 }
 
 #[test]
-fn a_group_that_joins_during_a_restore_waits_for_its_offsets() {
+fn a_kafka_group_is_told_to_retry_until_a_restore_has_imported_its_offsets() {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
     let home = source.user().home();

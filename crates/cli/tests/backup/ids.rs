@@ -52,7 +52,7 @@ for topic in few small; do quorate pub $topic lost; quorate topic delete $topic;
 }
 
 #[test]
-fn the_last_messages_of_a_reader_do_not_include_skipped_offsets() {
+fn reading_the_last_messages_does_not_count_skipped_offsets() {
     let cluster = Cluster::start(1);
     let commands = "quorate topic create orders; quorate pub orders a b c; quorate backup create b
 quorate topic delete orders; quorate restore b; quorate pub orders new";

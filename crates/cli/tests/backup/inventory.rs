@@ -9,7 +9,7 @@ use crate::support::{Cluster, page, typed};
 const METHODS: [Method; 3] = [Method::Backup, Method::Mirror, Method::Salvage];
 
 #[test]
-fn the_manual_has_a_row_for_each_kind_of_state() {
+fn the_manual_says_for_each_kind_of_state_whether_backup_mirror_and_salvage_copy_it() {
     let page = page("docs/operating/disasters.md");
     for state in State::ALL {
         let cells = METHODS.map(|method| match state.copied_by(method) {
@@ -23,7 +23,7 @@ fn the_manual_has_a_row_for_each_kind_of_state() {
 }
 
 #[test]
-fn each_command_names_exactly_the_state_that_it_leaves_out() {
+fn backup_restore_mirror_and_salvage_name_exactly_the_state_that_they_do_not_copy() {
     let source = Cluster::start(1);
     let copy = Cluster::start(1);
     let run = |cluster, commands: &str| typed(cluster, source.user().home(), commands).ok().err;

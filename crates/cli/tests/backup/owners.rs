@@ -32,7 +32,7 @@ fn assert_only_a_runs(run: impl Fn(&str) -> String) {
 }
 
 #[test]
-fn a_restore_keeps_owners_and_pauses_what_it_cannot_stop() {
+fn a_restore_keeps_a_revoked_route_stopped_or_pauses_it_in_a_cluster_without_its_owner() {
     let teams = revoked();
     let closed = Cluster::start(1);
     let open = Cluster::start(1);
@@ -84,7 +84,7 @@ fn a_mirror_with_other_keys_stops_only_the_revoked_route() {
 }
 
 #[test]
-fn a_released_exporter_gets_a_stopped_subscription_as_paused() {
+fn an_export_for_an_older_release_shows_a_stopped_subscription_as_paused() {
     let teams = revoked();
     let has_controls = |query: &str| {
         let key = format!("Authorization: Bearer {}", teams.key("admin"));
@@ -97,7 +97,7 @@ fn a_released_exporter_gets_a_stopped_subscription_as_paused() {
 }
 
 #[test]
-fn a_restored_pull_subscription_runs_although_its_creators_name_has_fewer_rights() {
+fn a_restored_pull_subscription_delivers_although_its_owner_has_fewer_rights_in_the_target() {
     let source = Teams::start(1);
     let target = Teams::start(1);
     for line in [
@@ -120,7 +120,7 @@ fn a_restored_pull_subscription_runs_although_its_creators_name_has_fewer_rights
 }
 
 #[test]
-fn a_closed_target_names_the_schedules_that_lose_their_owner_or_are_stopped() {
+fn a_restore_into_a_closed_cluster_reports_the_schedules_that_lose_their_owner_or_are_stopped() {
     let source = Teams::start(1);
     let target = Teams::start(1);
     for (key, team) in [("a.lead", "a"), ("b.lead", "b")] {

@@ -6,7 +6,7 @@ use crate::disasters::{consume, messages, wait_for_sync};
 use crate::support::{Cluster, shell, typed};
 
 #[test]
-fn a_partition_without_a_leader_keeps_its_last_state_and_stops_no_other() {
+fn a_backup_keeps_the_older_copy_of_a_leaderless_partition_and_copies_all_other_partitions() {
     let first = Cluster::start(3);
     let second = Cluster::start(1);
     let directory = first.user().home();
@@ -40,7 +40,7 @@ quorate subscription create late --topic scratch --from latest")
 }
 
 #[test]
-fn a_damaged_file_costs_only_its_own_messages() {
+fn a_restore_can_skip_a_damaged_file_and_loses_only_the_messages_in_it() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
     // Three files for partition 0: a run doesn't rewrite one of 256 KiB or more.
@@ -110,7 +110,7 @@ for file in damaged/data/*/0*; do echo x >> "$file"; done"#)
 }
 
 #[test]
-fn the_run_before_a_damaged_one_is_restored_by_its_time() {
+fn a_backup_run_before_a_damaged_run_is_restored_with_until() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
     run("quorate topic create orders --partitions 1; quorate pub orders old").ok();

@@ -29,7 +29,7 @@ seq 10 | quorate pub orders; quorate ledger run orders --store store --key k.key
 }
 
 #[test]
-fn a_mirror_removes_what_its_source_has_removed_and_freed() {
+fn a_mirror_deletes_the_records_that_its_source_has_deleted_even_if_their_segment_is_gone() {
     let source = Cluster::start(1);
     let copy = Cluster::start(1);
     let run = |commands: &str| shell(&source, source.user().home(), commands);

@@ -3,7 +3,7 @@
 use crate::support::{Cluster, shell, typed};
 
 #[test]
-fn access_control_comes_back_on_request_and_is_otherwise_reported() {
+fn access_control_is_restored_on_request_and_otherwise_reported_as_left_out() {
     let first = Cluster::start_with(1, &["--secure"]);
     let second = Cluster::start(1);
     let directory = first.user().home();
@@ -84,7 +84,7 @@ fn the_check_topic_of_a_half_message_is_mirrored_and_promoted_with_its_topic() {
 }
 
 #[test]
-fn a_restore_under_another_name_says_how_the_copy_gets_its_schema() {
+fn a_restore_under_another_name_explains_how_to_attach_the_schema_to_the_copy() {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
     let home = source.user().home();

@@ -8,7 +8,7 @@ use crate::support::{Cluster, eventually, shell};
 use serde_json::json;
 
 #[test]
-fn every_kind_of_copy_keeps_a_blob_and_unused_ones_are_deleted() {
+fn a_blob_is_kept_by_any_copy_of_its_message_and_deleted_when_none_is_left() {
     let cluster = Cluster::start(1);
     let home = cluster.user().home();
     let address = &cluster.node(1).client;
@@ -78,7 +78,7 @@ fn every_kind_of_copy_keeps_a_blob_and_unused_ones_are_deleted() {
 }
 
 #[test]
-fn the_references_of_a_large_log_are_saved_and_keep_their_blobs_after_a_restart() {
+fn blob_references_of_a_large_log_are_saved_and_keep_their_blobs_after_a_restart() {
     let cluster = Cluster::start(1);
     let saved = || files(&store(&cluster)).into_iter().find(|file| file.parent().unwrap().ends_with("references"));
     let restart = || (cluster.line("dev kill 1").ok(), cluster.start_server(1, &["blobs.grace_ms=2s"])).1;

@@ -22,7 +22,7 @@ fn download(cluster: &Cluster, node: u64, id: &str) -> String {
 }
 
 #[test]
-fn a_node_whose_share_is_not_mounted_acknowledges_no_blob() {
+fn a_node_whose_shared_blob_directory_is_not_mounted_refuses_uploads_and_downloads() {
     let cluster = Cluster::start(3);
     let mount_point = cluster.user().home().join("mnt");
     let share = store(&cluster);

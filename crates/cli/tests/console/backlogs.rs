@@ -7,7 +7,7 @@ use super::{ONE_BANNER, post};
 use crate::support::Cluster;
 
 #[test]
-fn a_backlog_is_described_and_not_removed_by_a_slip() {
+fn the_console_describes_a_backlog_and_asks_for_confirmation_before_retention_removes_it() {
     let cluster = Cluster::start(1);
     cluster.line("topic create jobs --partitions 1").ok();
     cluster.line("subscription create workers --topic jobs").ok();
@@ -95,7 +95,7 @@ fn inexact_figures_and_forecasts_are_labelled(browser: &Browser) {
 }
 
 #[test]
-fn without_a_majority_figures_are_unknown() {
+fn without_a_majority_the_console_shows_backlogs_and_dead_letters_as_unknown() {
     let cluster = Cluster::start(3);
     cluster.line("topic create jobs").ok();
     cluster.line("topic create dead").ok();

@@ -36,7 +36,7 @@ fn settle_all(cluster: &Cluster, subscription: &str, verb: &str, error: Option<&
 }
 
 #[test]
-fn the_last_run_has_a_state_in_each_subscription_and_a_reason_if_that_is_unknown() {
+fn a_schedules_last_run_shows_its_state_in_each_subscription_or_why_that_is_unknown() {
     let cluster = Cluster::start(1);
     cluster.line("topic create reports --partitions 1").ok();
     cluster.line("subscription create archive --topic reports").ok();
@@ -64,7 +64,7 @@ fn the_last_run_has_a_state_in_each_subscription_and_a_reason_if_that_is_unknown
 }
 
 #[test]
-fn a_job_that_its_queue_has_removed_names_the_retention() {
+fn a_last_run_that_its_queue_has_removed_points_to_the_retention_setting() {
     let cluster = Cluster::start(1);
     cluster.line("topic create jobs --partitions 1 --queue --retention-acknowledged 0s").ok();
     cluster.line("subscription create workers --topic jobs").ok();
@@ -78,7 +78,7 @@ fn a_job_that_its_queue_has_removed_names_the_retention() {
 }
 
 #[test]
-fn a_task_shows_its_own_subscription_and_asks_only_one_page_of_the_others() {
+fn the_last_run_of_a_task_shows_its_matching_subscription_and_queries_one_page_at_a_time() {
     let cluster = Cluster::start(1);
     cluster.line("topic create shop.tasks --partitions 1").ok();
     for task in (10..40).map(|number| format!("job{number}")) {

@@ -17,7 +17,7 @@ fn pull(cluster: &Cluster) -> Value {
 }
 
 #[test]
-fn a_cancellation_says_whether_it_was_in_time() {
+fn cancelling_a_message_shows_whether_a_consumer_had_it_already() {
     let cluster = Cluster::start(1);
     cluster.line("topic create jobs --partitions 1").ok();
     let retry = json!({ "fixed": { "pause": "600s" } });

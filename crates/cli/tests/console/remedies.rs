@@ -19,7 +19,7 @@ fn report_at_once(browser: &Browser) {
 }
 
 #[test]
-fn a_findings_button_ends_it() {
+fn the_button_beside_a_finding_removes_its_cause() {
     let cluster = Cluster::start(1);
     cluster.line("topic create orders --partitions 1").ok();
     let browser = Browser::open(&cluster.node(1).client, "");

@@ -106,7 +106,7 @@ fn each_error_is_shown_at_its_field(browser: &Browser) {
 }
 
 #[test]
-fn an_edit_keeps_the_message_and_overwrites_no_unseen_change() {
+fn editing_a_schedule_keeps_its_message_intact_and_overwrites_no_concurrent_change() {
     let cluster = Cluster::start(1);
     cluster.line("topic create reports --partitions 1").ok();
     let browser = Browser::open(&cluster.node(1).client, "schedules");
@@ -142,7 +142,7 @@ fn an_edit_keeps_the_message_and_overwrites_no_unseen_change() {
 }
 
 #[test]
-fn an_edit_keeps_changes_or_removes_the_start_of_an_interval() {
+fn editing_an_interval_schedule_keeps_changes_or_removes_its_start_time() {
     let cluster = Cluster::start(1);
     cluster.line("topic create bills --partitions 1").ok();
     let start = "2127-03-01T09:00:07.000Z";
@@ -169,7 +169,7 @@ fn an_edit_keeps_changes_or_removes_the_start_of_an_interval() {
 }
 
 #[test]
-fn a_misleading_timing_has_a_warning_in_the_preview_the_page_and_the_list() {
+fn a_misleading_cron_expression_gets_a_warning_in_the_preview_the_page_and_the_list() {
     let cluster = Cluster::start(1);
     cluster.line("topic create reports --partitions 1").ok();
     let browser = Browser::open(&cluster.node(1).client, "topics/reports/schedules");
@@ -186,7 +186,7 @@ fn a_misleading_timing_has_a_warning_in_the_preview_the_page_and_the_list() {
 }
 
 #[test]
-fn the_list_fits_a_screen_of_1280_pixels_with_long_names_and_a_problem() {
+fn the_list_of_schedules_fits_a_screen_of_1280_pixels_with_long_names_and_an_error() {
     let cluster = Cluster::start(1);
     let topic = "accounting.quarterly_reports.requested";
     cluster.line(&format!("topic create {topic} --partitions 1")).ok();
@@ -207,7 +207,7 @@ fn the_list_fits_a_screen_of_1280_pixels_with_long_names_and_a_problem() {
 }
 
 #[test]
-fn a_long_list_is_fetched_page_by_page() {
+fn a_long_list_of_schedules_is_fetched_page_by_page() {
     let cluster = Cluster::start(1);
     cluster.line("topic create reports --partitions 1").ok();
     cluster.line("topic create others --partitions 1").ok();
@@ -236,7 +236,7 @@ fn a_long_list_is_fetched_page_by_page() {
 }
 
 #[test]
-fn a_schedule_that_its_topic_refuses_is_paused_from_its_finding() {
+fn a_schedule_whose_messages_its_topic_refuses_is_paused_with_the_findings_button() {
     let cluster = Cluster::start(1);
     cluster.line("topic create reports --partitions 1").ok();
     put(&cluster, &json!({ "name": "tick", "topic": "reports", "interval": "1s", "message": { "data": HOSTILE } }));
@@ -258,7 +258,7 @@ fn a_schedule_that_its_topic_refuses_is_paused_from_its_finding() {
 }
 
 #[test]
-fn a_stopped_schedule_is_taken_over_by_a_caller_who_sees_its_message() {
+fn a_stopped_schedule_can_be_taken_over_only_by_a_caller_who_may_read_its_message() {
     let cluster = Cluster::start_with(1, &["--secure"]);
     cluster.line("topic create shop.reports --partitions 1").ok();
     let browser = open_as(&cluster, "leaver", "owner", "shop.*", "topics/shop.reports/schedules");

@@ -121,7 +121,7 @@ fn a_protobuf_revision_keeps_its_imports(cluster: &Cluster, browser: &Browser) {
 }
 
 #[test]
-fn schemas_offer_what_the_callers_roles_allow() {
+fn the_schema_pages_offer_only_the_actions_that_the_callers_roles_allow() {
     let cluster = Cluster::start_with(1, &["--secure"]);
     let file = cluster.user().home().join("order.json");
     fs::write(&file, definition("number", "order")).unwrap();

@@ -107,7 +107,7 @@ fn a_long_list_is_continued(cluster: &Cluster, browser: &Browser) {
 }
 
 #[test]
-fn a_store_offers_what_the_callers_roles_allow() {
+fn the_page_of_a_key_value_store_offers_only_the_actions_that_the_callers_roles_allow() {
     let cluster = Cluster::start_with(1, &["--secure"]);
     cluster.line("kv create settings").ok();
     cluster.line("kv put settings colour red").ok();

@@ -6,7 +6,7 @@ use super::{assert_replicas_agree, messages};
 use crate::support::{Cluster, blocks, eventually, page, shell};
 
 #[test]
-fn snapshots_of_different_moments_bring_a_cluster_back() {
+fn a_cluster_is_recovered_from_volume_snapshots_that_were_taken_at_different_times() {
     let first = Cluster::start(3);
     let second = Cluster::start(1);
     let directory = first.user().home();

@@ -33,7 +33,7 @@ fn expect_lines(connection: &TcpStream, text: &str, count: usize) {
 }
 
 #[test]
-fn idle_readers_beyond_the_connections_of_a_gateway_do_not_block_calls() {
+fn more_idle_readers_than_a_gateway_has_connections_do_not_block_other_calls() {
     let cluster = Cluster::start(1);
     cluster.line("topic create quiet --partitions 1").ok();
     let (_running, address) = start_gateway(&cluster);

@@ -6,7 +6,7 @@ use crate::support::eventually;
 use crate::teams::Teams;
 
 #[test]
-fn a_revoked_teams_snapshot_holds_no_job_and_the_queues_owner_can_delete_it() {
+fn a_revoked_teams_snapshot_no_longer_retains_jobs_and_the_queues_owner_can_delete_it() {
     let teams = Teams::start(1);
     teams.by("a.lead", "topic create a.jobs --queue --retention-messages 3").ok();
     teams.by("a.lead", "subscription create a.workers --topic a.jobs").ok();
@@ -33,7 +33,7 @@ fn a_revoked_teams_snapshot_holds_no_job_and_the_queues_owner_can_delete_it() {
 }
 
 #[test]
-fn a_revoked_teams_topic_keeps_its_revisions_sees_no_later_one_and_blocks_no_deletion() {
+fn a_revoked_teams_topic_keeps_its_schema_revisions_gets_no_later_one_and_blocks_no_deletion() {
     let teams = Teams::start(1);
     let put = |field: &str| {
         let file = teams.0.user().home().join("order.json");

@@ -29,7 +29,7 @@ async fn a_connection_at_its_limit_of_streams_still_makes_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn streams_leave_a_quarter_of_the_requests_of_a_node_to_calls() {
+async fn streams_cannot_use_the_last_quarter_of_a_nodes_request_limit() {
     let cluster = Cluster::start_one_with(&["limits.requests=8"]).await;
     let address = cluster.place(1).client;
     let watch = async || {

@@ -16,7 +16,7 @@ async fn call(address: &str, method: &str, path: &str, body: Json) -> Answer {
 }
 
 #[test]
-fn every_unary_method_has_a_path() {
+fn every_unary_pubsub_method_has_a_rest_path() {
     let pool = DescriptorPool::decode(quorate_pubsub::FILE_DESCRIPTOR_SET).unwrap();
     let http = pool.get_extension_by_name("google.api.http").unwrap();
     let methods = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
@@ -85,7 +85,7 @@ async fn a_message_beyond_the_retention_of_its_subscription_counts_as_expired() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn errors_have_the_body_of_google() {
+async fn pubsub_errors_over_rest_have_googles_json_format() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     assert_eq!(call(&address, "PUT", "topics/orders", Json::Null).await.status, 200);

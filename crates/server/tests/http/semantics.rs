@@ -30,7 +30,7 @@ async fn head_has_the_status_and_headers_of_get_and_no_body() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_body_of_the_wrong_type_or_size_gets_its_own_status() {
+async fn a_request_body_of_the_wrong_type_gets_415_and_one_that_is_too_large_gets_413() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     let create = async |header: &str, body: &str| send(&address, "POST /v1/topics", &[header], body.as_bytes()).await;
@@ -49,7 +49,7 @@ async fn a_body_of_the_wrong_type_or_size_gets_its_own_status() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_or_wrong_key_gets_a_challenge() {
+async fn a_missing_or_wrong_key_gets_401_with_a_www_authenticate_header() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     let admin = format!("authorization: Bearer {}", close(&address).await);

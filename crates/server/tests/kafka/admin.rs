@@ -117,7 +117,7 @@ async fn every_node_knows_a_change_of_a_topic_when_it_is_acknowledged() {
 }
 
 #[tokio::test]
-async fn each_topic_of_a_creation_fails_alone_and_a_validation_agrees() {
+async fn each_topic_of_a_create_request_has_its_own_result_and_validate_only_gives_the_same_results() {
     use ErrorCode as E;
     let cluster = Cluster::start(1).await;
     let mut client = connect_to(&cluster, 1).await;

@@ -50,7 +50,7 @@ fn frame(key: i16, version: i16, body: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_negotiate_and_pipeline_on_the_port_of_native_clients() {
+async fn kafka_clients_negotiate_versions_and_pipeline_requests_on_the_native_client_port() {
     let cluster = Cluster::start_one_with(&["listen.metrics=127.0.0.1:0"]).await;
     let address = cluster.place(1).client;
     create(&address, "orders", 1).await;
@@ -118,7 +118,7 @@ async fn clients_negotiate_and_pipeline_on_the_port_of_native_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_input_costs_one_connection_or_one_batch() {
+async fn a_malformed_frame_closes_only_its_connection_and_a_bad_batch_fails_alone() {
     let cluster = Cluster::start_one_with(&["listen.metrics=127.0.0.1:0", "limits.receive_bytes=21MiB"]).await;
     let address = cluster.place(1).client;
     create(&address, "orders", 1).await;
@@ -179,7 +179,7 @@ async fn a_quota_pauses_a_producer_and_refuses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_answered_before_all_nodes_have_the_feature_level() {
+async fn kafka_requests_are_not_answered_until_all_nodes_have_the_feature_level() {
     let mut cluster = Cluster::prepare(2);
     // Both nodes start at the old level: a newer one that registered first would raise the cluster's level.
     cluster.start_node_of_level(1, 2).await;

@@ -273,7 +273,7 @@ async fn a_stalled_group_is_reported_until_its_member_commits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_gets_records_is_reported_until_its_first_commit() {
+async fn a_group_that_receives_records_without_committing_is_reported_until_its_first_commit() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     create(&address, "orders", 1).await;
@@ -297,7 +297,7 @@ async fn a_member_that_gets_records_is_reported_until_its_first_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tool_removes_static_and_dynamic_members_and_the_others_get_their_partitions() {
+async fn leave_group_removes_static_and_dynamic_members_and_the_remaining_member_gets_their_partitions() {
     let cluster = Cluster::start(1).await;
     create(&cluster.place(1).client, "orders", 2).await;
     let mut client = connect_as_consumer(&cluster).await;

@@ -113,7 +113,7 @@ fn native_batches(topic_id: u64, batches: impl IntoIterator<Item = (u64, Bytes)>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn released_readers_and_backups_get_a_large_kafka_batch_in_batches_of_version_1() {
+async fn older_readers_and_backups_get_a_large_kafka_batch_split_into_native_batches() {
     let (cluster, address, mut client) = one_node(&[]).await;
     let topic_id = create(&address, "orders", 1).await.topic_id;
     led_topic(&cluster, "orders").await;

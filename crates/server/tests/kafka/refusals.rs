@@ -34,7 +34,7 @@ fn assert_refused(code: ErrorCode, message: Option<&str>, alternative: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_client_is_named_only_to_callers_who_may_see_the_cluster() {
+async fn the_notice_about_a_refused_kafka_client_is_shown_only_to_callers_who_may_see_the_cluster() {
     let (cluster, address, _) = one_node(&["orders"]).await;
     for _ in 0..2 {
         be_dropped(&address, "ingester", 3, &FetchRequest::default()).await;
@@ -61,7 +61,7 @@ async fn a_dropped_client_is_named_only_to_callers_who_may_see_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_producer_of_an_old_message_format_is_named() {
+async fn a_producer_with_an_old_message_format_is_reported_in_a_notice() {
     let (cluster, address, _) = one_node(&["orders"]).await;
     let request = quorate_kafka_wire::messages::ProduceRequest { acks: 1, ..Default::default() };
     connect(&address).await.with_client_id("meter").call(2, &request).await.unwrap();

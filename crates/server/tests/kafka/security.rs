@@ -133,7 +133,7 @@ async fn a_closed_cluster_serves_only_callers_with_a_valid_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_and_client_certificates_name_callers() {
+async fn oauth_tokens_and_client_certificates_authenticate_kafka_clients() {
     let directory = tempfile::tempdir().unwrap();
     let setting = |name: &str, content: String| {
         std::fs::write(directory.path().join(name), content).unwrap();

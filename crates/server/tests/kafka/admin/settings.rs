@@ -79,7 +79,7 @@ fn keyed(key: &str) -> v1::Message {
 }
 
 #[tokio::test]
-async fn settings_are_shared_with_native_clients() {
+async fn topic_settings_changed_through_either_protocol_are_seen_through_the_other() {
     let cluster = Cluster::start(1).await;
     let mut client = connect_to(&cluster, 1).await;
     let address = cluster.place(1).client;

@@ -25,7 +25,7 @@ async fn delete(client: &mut Kafka, group: &str) -> ErrorCode {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_members_rebalance_and_the_tools_follow() {
+async fn two_members_rebalance_and_leave_and_admin_requests_show_each_state_of_their_group() {
     let (cluster, mut one) = single_node().await;
     let address = cluster.place(1).client;
     let first = join_alone(&mut one, "billing").await;
@@ -86,7 +86,7 @@ async fn two_members_rebalance_and_the_tools_follow() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_version_works_and_wrong_requests_get_kafkas_codes() {
+async fn every_version_of_the_group_requests_works_and_wrong_requests_get_kafkas_error_codes() {
     let (cluster, mut client) = single_node().await;
     for version in Api::JoinGroup.versions() {
         let at_most = |api: Api| version.clamp(*api.versions().start(), *api.versions().end());

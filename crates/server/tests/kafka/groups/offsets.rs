@@ -113,7 +113,7 @@ async fn offsets_are_committed_fetched_and_deleted_per_partition() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_team_cannot_fill_a_coordinator() {
+async fn one_team_cannot_use_up_a_coordinators_memory_with_committed_offsets() {
     let (cluster, _) = single_node().await;
     let address = cluster.place(1).client;
     create(&address, "b.orders", 100).await;

@@ -103,7 +103,7 @@ async fn a_consumer_gets_past_deleted_messages_and_reaches_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn limits_on_size_starve_no_partition_and_block_no_batch() {
+async fn fetch_size_limits_starve_no_partition_and_always_let_one_batch_through() {
     let (cluster, address, mut client) = one_node(4).await;
     let bytes = batch(&[&"x".repeat(10_000)]).encode();
     for _ in 0..10 {
@@ -140,7 +140,7 @@ async fn limits_on_size_starve_no_partition_and_block_no_batch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiting_fetch_takes_one_reader_place_and_ends_when_it_has_enough() {
+async fn a_waiting_fetch_takes_one_reader_slot_and_returns_once_it_has_min_bytes() {
     let cluster = Cluster::start_one_with(&["limits.readers=1"]).await;
     let address = cluster.place(1).client;
     nodes::create(&address, "orders", 3).await;

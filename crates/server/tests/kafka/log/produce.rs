@@ -52,7 +52,7 @@ async fn pipelined_batches_are_appended_once_and_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_first_batch_is_not_overtaken() {
+async fn a_producers_second_batch_is_refused_until_its_refused_first_batch_is_stored() {
     let (cluster, address, mut client) = one_node(1).await;
     let first = sequenced(&["first"], (7, 0, 0));
     let second = sequenced(&["second"], (7, 0, 1));

@@ -34,7 +34,7 @@ async fn listed(client: &mut Kafka) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tools_describe_a_group_and_move_or_delete_it_only_without_members() {
+async fn a_share_group_is_described_and_can_be_reset_or_deleted_only_without_members() {
     let (cluster, address, mut client) = one_node(&[TOPIC]).await;
     let mut member = Member::join(&cluster, GROUP, "a").await;
     publish(&address, TOPIC, Some(0), &["a", "b", "c"]).await;
@@ -75,7 +75,7 @@ async fn tools_describe_a_group_and_move_or_delete_it_only_without_members() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_setting_changes_the_subscription_or_is_refused_by_name() {
+async fn a_share_group_setting_changes_its_subscription_or_is_refused_with_its_name() {
     let (cluster, address, mut client) = one_node(&[TOPIC, "failed"]).await;
     Member::join(&cluster, GROUP, "a").await;
     for (name, value, expected) in [

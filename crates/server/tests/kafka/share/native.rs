@@ -83,7 +83,7 @@ async fn a_group_is_neither_moved_nor_deleted_while_a_native_stream_uses_its_sub
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recent_native_pull_keeps_a_group_in_use_and_the_fetch_of_a_former_member_does_not() {
+async fn a_recent_native_pull_blocks_deleting_a_share_group_but_a_former_members_fetch_blocks_nothing() {
     let (cluster, address, _) = one_node(&[TOPIC]).await;
     let mut member = Member::join(&cluster, GROUP, "a").await;
     publish(&address, TOPIC, Some(0), &["job"]).await;

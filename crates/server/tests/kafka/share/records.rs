@@ -52,7 +52,7 @@ async fn accepted_records_are_settled_released_ones_return_and_rejected_ones_are
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_poison_record_takes_no_neighbour_with_it() {
+async fn a_record_that_kills_its_consumer_is_dead_lettered_without_the_other_records_of_its_batch() {
     let (cluster, address, mut client) = one_node(&[TOPIC]).await;
     let settings = [("share.auto.offset.reset", "earliest"), ("share.delivery.count.limit", "3")];
     assert_eq!(configure(&mut client, GROUP, &settings).await.0, ErrorCode::NONE);
@@ -157,7 +157,7 @@ async fn keys_and_headers_count_towards_the_size_of_a_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_job_delays_a_last_attempt_of_its_member_only_for_a_while() {
+async fn a_last_attempt_is_delivered_although_its_member_still_holds_a_long_job() {
     let (cluster, address, mut client) = one_node(&[TOPIC]).await;
     let settings = [("share.record.lock.duration.ms", "3600000"), ("share.delivery.count.limit", "2")];
     assert_eq!(configure(&mut client, GROUP, &settings).await.0, ErrorCode::NONE);
@@ -170,7 +170,7 @@ async fn a_long_job_delays_a_last_attempt_of_its_member_only_for_a_while() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_partition_waits_for_the_backlog_of_another() {
+async fn a_share_fetch_serves_every_partition_before_it_drains_the_backlog_of_one() {
     let (cluster, address, _) = one_node(&[TOPIC]).await;
     grow(&address, TOPIC, 3).await;
     let mut member = Member::join(&cluster, GROUP, "a").await;
@@ -191,7 +191,7 @@ async fn no_partition_waits_for_the_backlog_of_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_quota_holds_back_records_and_no_acknowledgement() {
+async fn a_quota_delays_the_records_of_a_share_fetch_but_not_its_acknowledgements() {
     let (cluster, address, _) = one_node(&[TOPIC]).await;
     let mut member = Member::join(&cluster, GROUP, "a").await;
     let quota =
@@ -210,7 +210,7 @@ async fn a_quota_holds_back_records_and_no_acknowledgement() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rejected_record_never_returns_although_too_many_dead_letters_wait() {
+async fn a_rejected_record_is_not_redelivered_even_if_the_dead_letter_outbox_is_full() {
     let (cluster, address, mut client) = one_node(&[TOPIC]).await;
     // Subscriptions share the room for dead letters that wait, so each of these 20 has room for 50.
     for name in (1..20).map(|number| format!("other-{number}")) {
@@ -248,7 +248,7 @@ async fn a_native_nack_with_the_text_rejected_is_retried() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn held_records_can_be_acknowledged_after_their_removal() {
+async fn acquired_records_can_still_be_acknowledged_after_delete_records_has_removed_them() {
     let (cluster, address, mut client) = one_node(&[TOPIC]).await;
     let mut member = Member::join(&cluster, GROUP, "a").await;
     publish(&address, TOPIC, Some(0), &["a", "b", "c", "d"]).await;

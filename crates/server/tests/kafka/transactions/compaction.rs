@@ -27,7 +27,7 @@ async fn exported(address: &str) -> Result<Vec<u64>, String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_aborted_record_replaces_nothing_and_old_exporters_get_placeholders() {
+async fn an_aborted_record_replaces_no_value_and_old_exports_get_a_placeholder() {
     let (cluster, address, mut client) = one_node(&["orders"]).await;
     let mut writer = Writer::start(&mut client, "app", 60_000, true).await;
     for (value, commits) in [("a=1", true), ("b=1", true), ("a=2", false), ("b=2", true)] {

@@ -6,7 +6,7 @@ use crate::kafka::{connect, led_topic};
 use crate::nodes::{Cluster, create};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_with_raised_limits_refuses_plain_batches_and_commits() {
+async fn a_transaction_commits_with_a_raised_timeout_limit_and_refuses_non_transactional_batches() {
     let settings = ["kafka.transaction_max_timeout_ms=3600000", "kafka.max_transactional_ids=320000"];
     let cluster = Cluster::start_one_with(&settings).await;
     let address = cluster.place(1).client;

@@ -50,7 +50,7 @@ async fn await_offset(client: &mut Kafka, expected: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn records_and_offsets_of_a_transaction_count_together_or_not_at_all() {
+async fn a_transaction_commits_or_aborts_its_records_and_its_group_offsets_together() {
     let (cluster, address, mut client) = one_node(&["orders", "invoices"]).await;
     let client = &mut client;
     coordinator(client, "workers", 0).await;

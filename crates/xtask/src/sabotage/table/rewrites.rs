@@ -50,7 +50,7 @@ pub(super) const ROWS: &[Row] = &[
         test(
             5,
             "server",
-            "kafka::transactions::compaction::an_aborted_record_replaces_nothing_and_old_exporters_get_placeholders",
+            "kafka::transactions::compaction::an_aborted_record_replaces_no_value_and_old_exports_get_a_placeholder",
         ),
         "the compaction is wrong",
         60,
@@ -110,13 +110,13 @@ pub(super) const ROWS: &[Row] = &[
     ),
     row(
         "outrun-cut-accepted",
-        test(6, "cli", "queue_copies::a_backup_takes_a_new_cut_if_a_queue_has_freed_jobs_that_it_lacks"),
+        test(6, "cli", "queue_copies::a_backup_takes_newer_positions_if_a_queue_has_removed_jobs_that_it_had_not_read"),
         "neither handled nor waiting",
         120,
     ),
     row(
         "mirror-drops-copy",
-        test(6, "cli", "queue_copies::a_standby_keeps_its_synced_jobs_and_which_are_handled_until_a_newer_sync"),
+        test(6, "cli", "queue_copies::a_mirrored_queue_keeps_its_jobs_and_their_states_until_a_newer_sync_completes"),
         "synced jobs are dropped",
         120,
     ),
@@ -125,7 +125,7 @@ pub(super) const ROWS: &[Row] = &[
         test(
             6,
             "cli",
-            "replaced_copies::a_mirror_has_the_keys_of_its_source_whichever_has_compacted_before_a_deletion",
+            "replaced_copies::a_mirror_has_the_values_of_its_source_whichever_side_compacted_before_a_deletion",
         ),
         "the mirror has other values",
         120,
@@ -135,14 +135,14 @@ pub(super) const ROWS: &[Row] = &[
         test(
             6,
             "cli",
-            "replaced_copies::a_mirror_drops_only_the_deleted_message_among_those_that_its_source_has_trimmed",
+            "replaced_copies::a_mirror_drops_a_deleted_message_but_keeps_those_that_only_retention_removed",
         ),
         "the copy has other messages",
         120,
     ),
     row(
         "erasure-keeps-generation",
-        test(6, "cli", "erased_copies::after_a_new_run_and_a_prune_no_file_of_a_backup_has_an_erased_message"),
+        test(6, "cli", "erased_copies::after_a_new_backup_and_a_prune_no_file_of_the_backup_has_an_erased_message"),
         "the backup has an erased message",
         120,
     ),
