@@ -60,11 +60,11 @@ fn access_mode_changes_from_open_to_observed_to_closed_and_back() {
         by("writer.key", &format!("pub {topic} 1")).fails(1, &["key:writer lacks", topic, "access grant key:writer"]);
     }
     assert_eq!(by("writer.key", "topic ls").ok().text().lines().count(), 2);
-    // The reader can see the topic, so its publish stream opens; each batch is authorised separately.
+    // The reader can see the topic, so its publish stream opens. The refusal comes from the check of each batch.
     let reader = file("reader.key");
     by("admin.key", &format!("access key create reader --role reader --on pay.* --file {reader}")).ok();
     by("reader.key", "pub pay.in 1").fails(1, &["key:reader lacks topics.publish on \"pay.in\""]);
-    // The command stops instead of consuming endless input.
+    // After the refusal, `pub` must stop instead of consuming its endless input.
     let endless = format!("yes | timeout 30 quorate --key-file {reader} pub pay.in");
     typed(&cluster, directory.path(), &endless).fails(1, &["PERMISSION_DENIED"]);
     assert!(by("writer.key", "access whoami").ok().text().contains("key:writer"));
@@ -81,13 +81,13 @@ fn access_mode_changes_from_open_to_observed_to_closed_and_back() {
     run("pub pay.in 2").ok();
     cluster.run(&["--key-file", &admin, "--server", "broker-1:50051", "topic", "ls"]).fails(1, &["only over TLS"]);
 
-    a_subscriber_ends_with_its_key(&cluster, &admin);
+    revoking_a_key_ends_its_subscriber(&cluster, &admin);
 
     changes_are_in_the_audit_log_once(&cluster, &admin, &writer);
 
     by("admin.key", "access mode open").ok();
     run("context use dev").ok();
-    // The other nodes learn of the change a moment later.
+    // The nodes that didn't serve the request learn of the open mode a moment later.
     let read = eventually("everybody is served again", || {
         let read = run("read pay.in --exit -o raw");
         (read.code == Some(0)).then_some(read)
@@ -132,7 +132,7 @@ fn changes_are_in_the_audit_log_once(cluster: &Cluster, admin: &str, writer: &st
     by(admin, "topic delete _audit").fails(1, &["RESERVED_NAME"]);
 }
 
-fn a_subscriber_ends_with_its_key(cluster: &Cluster, admin: &str) {
+fn revoking_a_key_ends_its_subscriber(cluster: &Cluster, admin: &str) {
     let by_admin =
         |line: &str| cluster.run(&[&["--key-file", admin][..], &line.split(' ').collect::<Vec<_>>()].concat()).ok();
     by_admin("subscription create billing --topic pay.in --from earliest");
@@ -149,7 +149,7 @@ fn a_subscriber_ends_with_its_key(cluster: &Cluster, admin: &str) {
     finish(subscriber, &arguments).fails(1, &["doesn't know this API key"]);
 }
 
-/// Covers node certificates, invitations and CA rotation.
+/// Also covers the nodes' certificates, and the rotation of the certificate authority (CA).
 #[test]
 fn a_node_joins_an_access_controlled_cluster_with_an_invitation() {
     let cluster = Cluster::start(3);
@@ -202,7 +202,7 @@ fn a_node_joins_an_access_controlled_cluster_with_an_invitation() {
     new.stop();
     eventually("it has gone", || (nodes() == 3).then_some(()));
 
-    // The invited node rejoins with its stored certificate, and so do the others.
+    // After a restart, all nodes rejoin with their stored certificates. The invited node needs no second invitation.
     let again = Running(join("new", None));
     run("dev restart all").ok();
     eventually("all are back", || (run("node ls").code == Some(0) && nodes() == 4).then_some(()));
@@ -233,7 +233,8 @@ fn a_node_joins_an_access_controlled_cluster_with_an_invitation() {
     again.stop();
 }
 
-/// `--secure` closes the cluster, and the user's commands keep working.
+/// `dev --secure` sets the access mode to closed. The user's commands keep working, because the context that it writes
+/// has the administrator's key.
 #[test]
 fn dev_secure_enforces_keys_tls_and_quotas() {
     let cluster = Cluster::start_with(3, &["--secure"]);
@@ -249,7 +250,7 @@ fn dev_secure_enforces_keys_tls_and_quotas() {
     run("dev restart all").ok();
     cluster.wait_healthy();
     run("pub orders debugged").ok();
-    the_key_is_in_its_file_alone(&cluster);
+    admin_key_appears_only_in_its_file(&cluster);
 
     // A node that was removed while it was down fails with NODE_REMOVED when it starts.
     run("dev kill 4").ok();
@@ -262,7 +263,7 @@ fn dev_secure_enforces_keys_tls_and_quotas() {
 }
 
 /// Checks that the administrator's key is in no data file, debug log, metric or process command line.
-fn the_key_is_in_its_file_alone(cluster: &Cluster) {
+fn admin_key_appears_only_in_its_file(cluster: &Cluster) {
     let node = cluster.node(1);
     let directory = node.config.parent().and_then(Path::parent).unwrap();
     let key_file = directory.join("admin.key");
@@ -278,7 +279,7 @@ fn the_key_is_in_its_file_alone(cluster: &Cluster) {
             if path.is_dir() {
                 directories.push(path);
             } else if path != key_file {
-                // The database may delete a file meanwhile.
+                // The database may delete a file between the listing and this read.
                 assert!(!shows(&fs::read(&path).unwrap_or_default()), "{}", path.display());
                 files += 1;
             }
@@ -337,13 +338,13 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Fails if the process has exited.
+        // Both calls may fail if the process has exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Makes an identity provider's certificate, its JWKS, and a token in the form that Keycloak gives them.
+/// A script that makes an identity provider's certificate, its public keys (JWKS), and a token in Keycloak's format.
 const PROVIDER: &str = r#"set -e
 url() { basenc --base64url -w0 | tr -d =; }
 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=authority -keyout ca.key -out ca.pem

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::support::{Cluster, CommandOutput, User, shell};
 
-/// Sets every key.
+/// A file of resources for `apply` that uses each setting of topics, subscriptions and routes.
 pub(crate) const SHOP: &str = r#"
 [[topic]]
 name = "shop.orders"

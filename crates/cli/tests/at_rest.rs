@@ -15,7 +15,8 @@ use serde_json::Value;
 use crate::disasters::messages;
 use crate::support::{Cluster, User, eventually, shell, typed};
 
-/// Puts the word `classified` into every kind of stored state.
+/// Commands that put the word `classified` into every kind of stored state, so that a search of the files can find any
+/// plaintext.
 const FILL: &str = r#"
 quorate topic create classified-topic; quorate topic create accounts --keyed; quorate topic create dead
 quorate subscription create billing --topic classified-topic --dead-letter-topic dead --max-attempts 1
@@ -27,7 +28,8 @@ quorate stream append accounts classified-key classified-event --expect none
 echo '{"topic":"dead","data":"classified-half"}' | quorate transaction hold
 "#;
 
-/// Whether any file below `path` holds the word of [`FILL`], or the plain hash of its ordering key.
+/// Whether any file below `path` holds the word `classified`, or the unencrypted hash of the ordering key that [`FILL`]
+/// uses.
 fn reveals(path: &Path) -> bool {
     let hash = StreamKey::of(b"classified-key").0.to_be_bytes();
     assert!(!hash.contains(&b'\n'), "grep matches within a line");
@@ -68,7 +70,8 @@ fn published_text_and_ordering_keys_are_in_no_file_of_any_node_or_backup() {
     let repeated = run("quorate pub classified-topic again --id classified-id -o json").ok().object();
     assert_eq!(repeated["duplicates_recognised"], 1);
 
-    // A wrong or missing key moves nothing, even if the node may replace a damaged disk.
+    // With a wrong or missing key the node refuses to start. It doesn't set its data aside, even if its settings allow
+    // it to replace a damaged disk.
     run("quorate dev kill 3").ok();
     let data = cluster.data_dir(3);
     let config = cluster.node(3).config.display();
@@ -113,7 +116,7 @@ fn a_cluster_is_encrypted_node_by_node_and_nodes_with_different_keys_exchange_da
     let published = messages(&cluster, "classified-topic");
     assert_eq!(published.len(), 5);
 
-    // Only the converted nodes are left.
+    // Without node 3, the two encrypted nodes must serve all data.
     shell(&cluster, home, "quorate dev kill 3");
     assert_eq!(messages(&cluster, "classified-topic"), published);
     assert!(cluster.line("stream read accounts classified-key").ok().text().contains("classified-event"));
@@ -157,18 +160,18 @@ fn encrypted_backups_are_incremental_authenticated_and_change_their_master_key()
     run("quorate backup create plain KEY").fails(1, &["unencrypted backup"]);
     run("quorate backup rekey plain").fails(1, &["not encrypted"]);
 
-    // A damaged copy of a data key is reported, and replaced.
+    // `verify` reports a damaged copy of the backup's data key, and `rekey` replaces that copy.
     run(r#"echo damaged > "$(ls backups/eu/keys/* | head -1)"; quorate backup verify backups/eu KEY"#)
         .fails(1, &["keys/", "SHA-256"]);
     run("quorate backup rekey backups/eu KEY; quorate backup verify backups/eu KEY").ok();
 
-    // An interrupted rotation leaves copies under both master keys, and either one opens the backup.
+    // An interrupted `rekey` leaves copies of the data key under both master keys. Either master key opens the backup.
     run("cp -r backups/eu half; cat other.key backup.key > both.key
 quorate backup rekey half --master-key-file both.key
 cp backups/eu/keys/* half/keys; quorate backup verify half --master-key-file other.key")
     .ok();
 
-    // A file is refused under another name, although its checksum is right.
+    // A renamed file fails authentication, although its checksum is right.
     run(r#"cp -r backups/eu moved; cd moved/runs; run=$(ls); mv "$run" "9${run#?}""#).ok();
     run("quorate backup verify moved KEY").fails(1, &["fails authentication"]);
     run("rm -r moved/keys; quorate backup ls moved").fails(1, &["is encrypted", "keys/ is missing"]);

@@ -11,7 +11,7 @@ use crate::hostile::every_rpc::methods;
 use crate::support::{eventually, typed};
 use crate::teams::Teams;
 
-/// The RPC, a command that calls it, and the action and a part of the detail of its entry.
+/// Each row has an RPC, a command that calls it, the action of its audit entry, and a part of the entry's detail.
 const AUDITED: &[(&str, &str, &str, &str)] = &[
     ("SetAccessMode", "access mode observed", "access.mode", ""),
     ("CreateKey", "access key create app --file app.key", "access.key.create", ""),
@@ -72,7 +72,8 @@ const AUDITED: &[(&str, &str, &str, &str)] = &[
     ("RotateAuthority", "access ca rotate", "access.ca.rotate", ""),
 ];
 
-/// Changing calls that need a set-up of their own. Each commits a command with its caller, or an audit note.
+/// RPCs that are audited, but need more set-up than this file's test has. Each commits either a command that names its
+/// caller, or an audit note.
 const AUDITED_ELSEWHERE: &[&str] = &[
     "FinishUpgrade",
     "MoveReplica",
@@ -83,7 +84,8 @@ const AUDITED_ELSEWHERE: &[&str] = &[
     "SkipSagaStep",
 ];
 
-/// Calls that move messages, or change nothing. An import is recorded once, with its metadata.
+/// RPCs that leave no audit entry, because they only move messages or change nothing. An import is audited once, by
+/// `ImportMetadata`.
 const NOT_AUDITED: &str = "Acknowledge AppendToStream BatchCommitTransactions BatchSendRequests CommitTransaction \
     DecodeMessages DeleteValue GatherReplies ImportBlob ImportGroupOffsets ImportPartition ModifyAckDeadline Nack \
     PollSagaSteps Publish PublishBlob PublishStream Pull PutValue Reply ReportSagaStep SendRequest StartSaga Subscribe \

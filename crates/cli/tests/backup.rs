@@ -80,7 +80,8 @@ quorate topic delete orders; quorate restore b --until {time:.3}"
     ));
     assert_eq!(messages(&cluster, "orders"), then);
     assert!(consume(&cluster, "billing", 2).iter().eq(["b", "c"]));
-    // The restored topic has the same id, but a different message at that offset.
+    // The restored topic has the id of the deleted one, but gets a different message at the offset of `wrong`. The next
+    // backup must hold the new message.
     run("quorate pub orders right; quorate backup create b; quorate restore b --topic orders --as copy");
     assert_eq!(run("quorate read copy --exit -o raw"), "a\nb\nc\nright\n");
     run("echo x >> $(ls b/runs/* | sed -n 1p)");
@@ -103,7 +104,8 @@ fn backup_needs_the_reader_and_operator_roles_and_restore_needs_admin() {
     run("restore DIR/b --topic orders --as copy").ok();
 }
 
-/// Never regenerate this fixture: a new format gets its own directory.
+/// Never regenerate this fixture, because it stands for the backups that users have. A new format gets its own
+/// directory.
 #[test]
 fn a_backup_of_the_first_format_is_restored() {
     let cluster = Cluster::start(1);
@@ -113,7 +115,8 @@ fn a_backup_of_the_first_format_is_restored() {
     assert_eq!(cluster.line("transaction ls -o json").ok().object()["messages"], 1);
 }
 
-/// Version 0.2.0 has restored this topic twice, so placeholders follow each message. Never regenerate it.
+/// Version 0.2.0 restored the fixture's topic twice, and filled the skipped offsets after each message with placeholder
+/// records. Never regenerate the fixture.
 #[test]
 fn placeholder_records_in_a_backup_of_0_2_0_are_restored_as_offset_gaps() {
     let cluster = Cluster::start(1);

@@ -46,7 +46,7 @@ fn bench_message_counts_match_the_contents_of_the_topic() {
     assert_eq!(messages.iter().filter(|message| data(message).len() == 300).count(), 350, "sizes take turns");
     assert!(messages.iter().all(|message| message["ordering_key"].as_str().unwrap().starts_with("key-")));
 
-    // The files have the same counts.
+    // The CSV file and the histogram count as many messages as the report.
     let text = fs::read_to_string(&csv).unwrap();
     let column = |line: &str| line.split(',').nth(2).unwrap().parse::<u64>().unwrap();
     assert_eq!(text.lines().skip(1).map(column).sum::<u64>(), 500, "{text}");

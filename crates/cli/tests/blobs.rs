@@ -1,4 +1,4 @@
-//! Large payloads on real nodes: every way in and out, failures, and access control.
+//! Blobs on real nodes: uploads and downloads with the command line, HTTP and the SDK, failures, and access control.
 
 #![allow(clippy::unwrap_used)]
 
@@ -17,7 +17,7 @@ use crate::http::curl;
 use crate::support::{Cluster, CommandOutput, eventually, shell, typed};
 use crate::teams::Teams;
 
-/// Above the limit of a message, and not a multiple of any chunk.
+/// A size that exceeds the limit of a message, and isn't a multiple of any chunk size.
 const LARGE: usize = (17 << 20) + 5;
 
 /// Writes a file of seeded random bytes to the user's home directory, and returns its path.
@@ -117,7 +117,7 @@ curl -sf "NODE/v1/messages/$id/blob?subscription=encoder" | cmp - cat.mov"#;
     assert!(put("", &["-H", "content-encoding: gzip"]).contains("isn't compressed"));
     assert!(put("", &["-H", "content-length: 99999999999999"]).contains("blobs.max_bytes"));
 
-    // An abandoned upload leaves nothing.
+    // An abandoned upload leaves nothing in the store.
     drop(begin_upload(&cluster, 1, "videos"));
     eventually("only the finished blobs remain", || (stored_bytes(&cluster) == 20_000_010).then_some(()));
 
@@ -180,7 +180,7 @@ fn transfers_continue_at_another_node_when_the_node_serving_a_blob_is_killed() {
     runtime.block_on(reader.write_to(&mut content)).unwrap();
     assert!(content == fs::read(&path).unwrap());
 
-    // The SDK checks the hash that the message names.
+    // The SDK checks the content against the hash in the message's attributes.
     let forged = runtime.block_on(read_with_another_hash(&cluster.client(), id.to_string()));
     assert!(forged.is(Reason::BlobDamaged), "{forged}");
 }
@@ -217,7 +217,8 @@ fn a_consumer_reads_only_the_blobs_that_its_subscription_delivers() {
     teams.by("b.lead", &format!("blob get {delivered}")).fails(1, &["PERMISSION_DENIED"]);
     teams.by("b.lead", &format!("pub a.scans --blob {file}")).fails(1, &["PERMISSION_DENIED"]);
 
-    // The hash, the size and the topic aren't enough to name a blob.
+    // A caller who knows a blob's hash, size and topic still can't refer to it, because its id has a part that can't be
+    // guessed.
     let message = teams.by("admin", &format!("message get {delivered} -o json")).ok().object();
     let attribute = |name: &str| message["attributes"][format!("quorate.blob.{name}")].as_str().unwrap().to_owned();
     let guessed = format!("{}-{}", attribute("id").rsplit_once('-').unwrap().0, "0".repeat(32));

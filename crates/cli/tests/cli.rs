@@ -131,7 +131,7 @@ fn contexts_are_set_selected_and_used() {
 #[test]
 fn commands_time_out_on_a_dead_or_silent_address() {
     let user = User::new();
-    // Accepts connections and never answers.
+    // This listener accepts connections and never answers.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = silent.local_addr().unwrap().to_string();
     for address in ["127.0.0.1:1", silent.as_str()] {
@@ -152,7 +152,7 @@ fn an_unreachable_cluster_is_reported_quickly() {
     for command in [&["topic", "ls"][..], &["pub", "a", "b"], &["read", "a"], &["sub", "a"], &["cluster", "health"]] {
         let started = Instant::now();
         user.run(&[&["--server", &address][..], command].concat()).fails(1, &["UNREACHABLE", &address]);
-        // Far below the timeout of a request, however slow the machine is.
+        // The limit is far below the timeout of a request, but leaves room for a slow machine.
         assert!(started.elapsed() < Duration::from_secs(5), "{command:?} took {:?}", started.elapsed());
     }
 }
@@ -176,13 +176,13 @@ fn invalid_input_is_rejected_with_a_reason_and_without_side_effects() {
     let cluster = Cluster::start(3);
     let refuse = |arguments: &[&str], expected_texts: &[&str]| _ = cluster.run(arguments).fails(1, expected_texts);
 
-    // Names.
+    // Invalid names of topics.
     refuse(&["topic", "create", ""], &["INVALID_NAME"]);
     refuse(&["topic", "create", &"x".repeat(250)], &["INVALID_NAME", "249"]);
     refuse(&["topic", "create", "no spaces"], &["INVALID_NAME"]);
     refuse(&["topic", "create", "_quorate"], &["RESERVED_NAME"]);
 
-    // Numbers.
+    // Numbers outside their limits.
     cluster.run(&["topic", "create", "books", "--partitions", "0"]).fails(2, &["--partitions", "1.."]);
     refuse(&["topic", "create", "books", "--partitions", "1001"], &["PARTITIONS", "1000"]);
     refuse(&["topic", "create", "books", "--replication-factor", "4"], &["REPLICATION_FACTOR", "3"]);
@@ -200,7 +200,7 @@ fn invalid_input_is_rejected_with_a_reason_and_without_side_effects() {
         refuse(command, &["TOPIC_NOT_FOUND", "films"]);
     }
 
-    // Messages.
+    // Messages that exceed a limit, or name a missing partition.
     let large = "x".repeat(2000);
     refuse(&["pub", "books", &large], &["MESSAGE_TOO_LARGE", "1000", "1 failed", "0 unknown"]);
     let attributes: Vec<String> = (0..101).map(|number| format!("a{number}=1")).collect();
@@ -214,7 +214,7 @@ fn invalid_input_is_rejected_with_a_reason_and_without_side_effects() {
     let result = result.fails(1, &["line 2", "MESSAGE_TOO_LARGE", "1 failed"]);
     assert_eq!((result.object()["published"].as_u64(), result.object()["failed"].as_u64()), (Some(2), Some(1)));
 
-    // Positions.
+    // Reads from an offset or a partition that doesn't exist.
     refuse(&["read", "books", "--from", "99", "--exit"], &["OFFSET_OUT_OF_RANGE"]);
     refuse(&["read", "books", "--partition", "7", "--exit"], &["PARTITION_NOT_FOUND"]);
 

@@ -28,13 +28,15 @@ struct Traffic {
     taking: JoinHandle<Consumed>,
 }
 
-/// The acknowledged publishes, and the longest wait for one, which measures a partition's unavailability.
+/// The numbers of the acknowledged messages, and the longest wait for an acknowledgement. That wait shows how long a
+/// partition was unavailable.
 struct Sent {
     numbers: BTreeSet<u64>,
     longest_wait: Duration,
 }
 
-/// Messages that the subscriber acknowledged, and those redelivered afterwards.
+/// The messages whose acknowledgement the broker confirmed to the subscriber, and any of them that were delivered again
+/// afterwards.
 #[derive(Default)]
 struct Consumed {
     confirmed: BTreeSet<u64>,
@@ -98,7 +100,7 @@ async fn publish(client: Client, stop: CancellationToken) -> Sent {
     loop {
         tokio::select! {
             Some((number, begun, published)) = in_flight.next() => {
-                // No error reaches an application with the default deadline.
+                // With the default deadline, the SDK must hide every failure from the application.
                 let published: Result<_, quorate_client::PublishError> = published;
                 published.unwrap_or_else(|error| panic!("message {number}: {error}"));
                 sent.numbers.insert(number);
@@ -149,7 +151,7 @@ fn number_of(data: &[u8]) -> u64 {
 }
 
 /// Counts the replicas on a node.
-fn held(cluster: &Cluster, node: u64) -> u64 {
+fn replica_count(cluster: &Cluster, node: u64) -> u64 {
     let nodes = cluster.run(&["node", "ls", "-o", "json"]).ok().objects();
     let row = nodes.into_iter().find(|row| row["node_id"] == node);
     row.map_or(0, |row| row["replicas"].as_u64().unwrap())
@@ -178,7 +180,7 @@ fn a_cluster_grows_to_five_nodes_and_shrinks_again_while_its_metadata_leader_die
     let traffic = Traffic::begin(&cluster);
     for node in [4, 5] {
         cluster.run(&["dev", "join"]).ok();
-        eventually("the new node gets its share", || (held(&cluster, node) >= 3).then_some(()));
+        eventually("the new node gets its share", || (replica_count(&cluster, node) >= 3).then_some(()));
     }
     // Kill the metadata leader during a drain.
     cluster.run(&["node", "drain", "4", "--no-wait"]).ok();
@@ -202,19 +204,19 @@ fn a_dead_node_is_replaced_and_every_node_is_restarted_in_turn() {
     cluster.run(&["dev", "kill", "3"]).ok();
     cluster.run(&["dev", "join"]).ok();
     while_metadata_leader_dies(&cluster, &["node", "replace", "3", "4"]);
-    assert_eq!(held(&cluster, 4), u64::from(PARTITIONS) + 1, "every partition, and the metadata");
+    assert_eq!(replica_count(&cluster, 4), u64::from(PARTITIONS) + 1, "every partition, and the metadata");
     // The publisher and subscriber must discover the new partitions.
     cluster.run(&["topic", "update", "orders", "--partitions", "9"]).ok();
     cluster.wait_healthy();
 
-    // A command that restarts nothing doesn't count as a restart, even though the node is healthy.
+    // `roll` must notice that its command didn't restart the node, even though the node is healthy.
     let leaves_it_running = ["cluster", "roll", "--run", "true", "--patience", "2s"];
     cluster.run(&leaves_it_running).fails(10, &["node 1 wasn't restarted", "the same process"]);
 
     let restart = format!("{} dev restart {{node}}", env!("CARGO_BIN_EXE_quorate"));
     let rolled = while_metadata_leader_dies(&cluster, &["cluster", "roll", "--run", &restart, "--patience", "1m"]);
     assert_eq!(rolled.matches(" restarted\n").count(), 6, "three nodes, told by both commands: {rolled}");
-    // A command that returns while the node still runs.
+    // `roll` must wait for the restart if its command returns while the old process still runs.
     let restart_later = format!("(sleep 1; {restart}) > /dev/null 2>&1 &");
     let rolled = cluster.run(&["cluster", "roll", "--run", &restart_later, "--patience", "1m"]).ok().text();
     assert_eq!(rolled.matches(" restarted\n").count(), 3, "each node, once: {rolled}");
@@ -231,7 +233,7 @@ fn a_dead_node_is_replaced_and_every_node_is_restarted_in_turn() {
 fn a_rolling_restart_ignores_a_restart_that_preceded_the_nodes_restart_command() {
     let cluster = Cluster::start(3);
     let quorate = env!("CARGO_BIN_EXE_quorate");
-    // The command for node 1 restarts node 2 as well; that for node 2 does nothing.
+    // The command for node 1 restarts node 2 as well. The command for node 2 does nothing.
     let command = format!("test {{node}} != 1 || ({quorate} dev restart 2 && {quorate} dev restart 1)");
     cluster.run(&["cluster", "roll", "--run", &command, "--patience", "15s"]).fails(10, &["node 2 wasn't restarted"]);
 }

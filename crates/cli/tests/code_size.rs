@@ -1,4 +1,5 @@
-//! A budget for the Rust code of the development program. The time of a build follows this size, which has no noise.
+//! A budget for the size of the Rust code in the development build. The time of a build grows with this size, and
+//! unlike a time, a size can be measured without noise.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! Compaction with Kafka's producers, and who may start it.
+//! Compaction of the records of Kafka's producers, and the permissions that it needs.
 
 #![allow(clippy::unwrap_used)]
 
@@ -25,7 +25,7 @@ fn compaction_compares_keys_as_bytes_and_deletes_a_key_only_for_a_null_value() {
     let cluster = Cluster::start(1);
     let kafka = Kafka::new(&cluster, None);
     cluster.line("topic create t --compact --tombstone-retention 0s").ok();
-    // The first two keys have the same ordering key.
+    // The first two keys are different bytes, but become the same ordering key: the second is the first in base64.
     let records = [(&[0xff][..], Some("binary")), (b"/w==", Some("text")), (b"a", Some("1")), (b"b", Some("1"))];
     let later = [(&b"a"[..], None), (b"b", Some("")), (b"c", Some("1"))];
     kafka.produce_all("t", records.into_iter().chain(later).map(|(key, value)| record(key, value)).collect(), None);

@@ -79,13 +79,13 @@ fn a_dead_node_is_shown_as_one_finding_however_many_partitions_it_has() {
     browser.fill(&[("q", "cluster.name")]);
     browser.wait_for_column(2, &["dev"]);
 
-    // Without a quorum, the last node still reports. Findings of one kind share a line.
+    // Without a quorum, the last node still serves the overview. Findings of the same kind are collapsed into one line.
     cluster.line("dev kill 2").ok();
     browser.visit("");
     browser.wait_for("No leader for the metadata, books/0");
     browser.wait_for("1 more of this kindNode 3 at");
 
-    // The page outlives the node that served it, and links to the others.
+    // When the node that served the page dies, the page links to the consoles of the other nodes.
     cluster.line("dev kill 1").ok();
     browser.wait_for("Every node serves the console: node 2 node 3");
     browser.visit("transactions");
@@ -176,7 +176,7 @@ fn the_demo_has_traffic_dead_letters_and_a_stuck_saga_that_can_be_skipped() {
     let browser = Browser::open(&address, "");
     browser.wait_until(r#"document.querySelector('.finding a[href$="/dead-letters/demo.orders.dead"]')"#);
     browser.wait_until("/^[1-9]/.test(document.querySelector('.series b').textContent)");
-    // The history comes from the node, so a new page has it with its first request.
+    // The node keeps the history of the charts, so a reloaded page has it from its first request.
     browser.reload();
     browser.wait_until("/^[1-9]/.test(document.querySelector('.series b').textContent)");
     browser.wait_until("performance.getEntriesByType('resource').some((it) => it.name.endsWith('period=3600s'))");

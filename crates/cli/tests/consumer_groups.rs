@@ -138,7 +138,8 @@ fn share_groups_are_shown_and_no_consumer_group_takes_their_name() {
     let table = b"GROUP TOPIC PARTITION START-OFFSET LAG\nother emails 0 6 4\n";
     source.user().run_with_input(&["group", "seek", "--file", "-", "--by-lag"], table).fails(1, &["share groups"]);
 
-    // A restored share group exists before the cluster has coordinators.
+    // The copy gets the share group from a restore, before it has any coordinators. It must protect the name all the
+    // same.
     let copy = Cluster::start(1);
     let directory = tempfile::tempdir().unwrap();
     source.line("group delete billing").ok();

@@ -1,8 +1,6 @@
-//! One workload uses every feature in a closed, encrypted cluster. The cluster is copied under load in each of the
-//! three ways, and the workload continues on each copy. A new feature adds a step to `workload` and a check to
-//! `checks`.
-//!
-//! `QUORATE_SEED` chooses the steps.
+//! One workload uses every feature in a closed, encrypted cluster. Under load, the cluster is copied by a backup, by a
+//! mirror and by a salvage, and the workload continues on each copy. A new feature adds a step to the module `workload`
+//! and a check to `checks`. `QUORATE_SEED` sets the seed of the random choice of steps.
 
 #![allow(clippy::unwrap_used)]
 
@@ -25,11 +23,11 @@ fn encrypted(nodes: usize) -> Cluster {
     cluster
 }
 
-/// The messages that a copy must have, and those that it need not deliver again.
+/// The messages that a copy must have, and the orders that it need not deliver again.
 struct Expected {
     /// The writes that were acknowledged before the copy began.
     acknowledged: BTreeSet<(&'static str, String)>,
-    /// The orders that a worker had got before the copy ended.
+    /// The orders that a worker had received before the copy ended.
     handled: BTreeSet<String>,
 }
 
@@ -45,7 +43,7 @@ fn under_load(history: &History, copy: impl FnOnce()) -> Expected {
 fn the_workload_continues_on_a_backup_a_mirror_and_a_salvaged_cluster() {
     let seed = std::env::var("QUORATE_SEED").map_or(71, |seed| seed.parse().unwrap());
     println!("QUORATE_SEED={seed}");
-    // All clusters start before a node is killed, so that none takes its ports.
+    // All clusters start before any node is killed, so that no new cluster takes a killed node's ports.
     let source = Teams::close(encrypted(3));
     let mirror = Teams::close(encrypted(1));
     let restored = encrypted(1);
@@ -63,7 +61,7 @@ fn the_workload_continues_on_a_backup_a_mirror_and_a_salvaged_cluster() {
             format!("context set source {} --key-file {}", source.0.servers().join(","), source.file("admin"));
         mirror.0.line(&context).ok();
         let run = format!("--key-file {} mirror run --from source --sync-every 1s", mirror.file("admin"));
-        // `b.open` would never be synced, because its transaction stays open.
+        // Leave out team b: its topic `b.open` would never be synced, because its transaction stays open.
         let run = format!("{run} --topic a.*");
         let _running = mirror.0.background(&run, "mirror.log");
         let create = || drop(site.admin(&format!("backup create {backup} --with-access")));

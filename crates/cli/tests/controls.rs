@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use crate::support::{Cluster, eventually, shell};
 use crate::teams::Teams;
 
-/// The test's own port, and a URL on it. The subscriptions with that URL stay paused.
+/// Reserves a port, and returns a push URL on it. Nothing is posted there, because the subscriptions with that URL stay
+/// paused.
 fn endpoint() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/orders", listener.local_addr().unwrap());
@@ -102,6 +103,7 @@ quorate subscription create workers --topic main --breaker-window 2 --retry imme
 quorate route create failover --from orders --to main --to spare --skip-unhealthy");
     cluster.line("route update failover --by turns").fails(1, &["route.strategy", "skip_unhealthy"]);
     cluster.line("route update failover --max-backlog-age 8d").fails(1, &["max_backlog_age", "1 s to"]);
+
     let mut orders = 0;
     let mut goes_to = |expected: &str| {
         eventually(expected, || {
@@ -112,15 +114,18 @@ quorate route create failover --from orders --to main --to spare --skip-unhealth
             (eventually("the order is routed", || ["main", "spare"].into_iter().find(has)) == expected).then_some(())
         });
     };
+
     goes_to("main");
     run("quorate subscription pause workers");
     goes_to("spare");
     run("quorate subscription resume workers");
     goes_to("main");
+
     run("quorate route update failover --max-backlog-age 1s");
     goes_to("spare");
     run("quorate route update failover --max-backlog-age 0s");
     goes_to("main");
+
     let _failing = cluster.background("sub workers --nack broken", "log");
     goes_to("spare");
     eventually("the failures are shown", || {

@@ -31,28 +31,28 @@ const SUBSCRIPTIONS: [(&str, u64); 2] = [("billing", 3), ("audit", 2)];
 const BURST: u64 = 500;
 const BURST_TIME: Duration = Duration::from_millis(150);
 
-/// Time between two leaders that are killed.
+/// The pause between two kills of a leader.
 const KILL_PAUSE: Duration = Duration::from_secs(4);
 
-/// Every subscriber nacks one message in this many.
+/// Every subscriber always nacks one message in this many, so that it becomes a dead letter.
 const POISON: u64 = 1_000;
 const ATTEMPTS: u32 = 5;
 
 const ACK_DEADLINE: Duration = Duration::from_secs(3);
 
-/// The longest time from a leader to a subscriber. A former leader's delivery may arrive after another subscriber has
-/// acknowledged the next leader's.
+/// The longest time that a delivery takes from a leader to a subscriber. Within this time, a former leader's delivery
+/// may still arrive after another subscriber has acknowledged the same message at the next leader.
 const TRANSIT_TIME: Duration = Duration::from_secs(3);
 
-/// Longest time for everything to be settled after the last publish.
+/// The longest wait for a delivery, for an answer, or for the next message to be settled.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Observations of all subscribers of one subscription, by message number.
 #[derive(Default)]
-struct Seen {
+struct DeliveryRecord {
     /// Messages with a confirmed acknowledgement, and how many of their acks returned `Settled::Done`.
     confirmed: BTreeMap<u64, u32>,
-    /// When each of those was first confirmed.
+    /// When the acknowledgement of each message in `confirmed` was first confirmed.
     confirmed_at: BTreeMap<u64, Instant>,
     /// Messages that arrived long after a confirmed acknowledgement.
     again: Vec<u64>,
@@ -60,11 +60,11 @@ struct Seen {
     unconfirmed: BTreeSet<u64>,
     returned: u64,
     forgotten: u64,
-    /// Deliveries that weren't the first of their message.
+    /// The number of deliveries whose attempt was above 1.
     redelivered: u64,
 }
 
-type Shared = Arc<Mutex<Seen>>;
+type Shared = Arc<Mutex<DeliveryRecord>>;
 
 #[test]
 fn a_subscriber_survives_leader_changes_that_span_more_than_its_timeout() {
@@ -79,7 +79,7 @@ fn a_subscriber_survives_leader_changes_that_span_more_than_its_timeout() {
             cluster.run(&["pub", "orders", "a"]).ok();
             let delivery = timeout(TIMEOUT, subscriber.next()).await.expect("it is delivered").unwrap();
             delivery.expect("the subscriber goes on").ack().await.unwrap();
-            // Long enough for the SDK to count the stream as healthy.
+            // Wait long enough for the SDK to count the stream as healthy before its leader changes.
             sleep(Duration::from_millis(2_100)).await;
             cluster.run(&["partition", "transfer-leader", "orders", "0"]).ok();
         }
@@ -94,6 +94,7 @@ fn acknowledged_messages_are_not_redelivered_while_leaders_and_subscribers_die()
     let client = || Client::builder().servers(cluster.servers()).build().unwrap();
     let own = runtime.block_on(async { client() });
     runtime.block_on(prepare(&own));
+
     let stop = CancellationToken::new();
     for ((subscription, subscribers), (_, seen)) in SUBSCRIPTIONS.into_iter().zip(&seen) {
         for seed in 0..subscribers {
@@ -106,6 +107,7 @@ fn acknowledged_messages_are_not_redelivered_while_leaders_and_subscribers_die()
             runtime.spawn(subscribing.run(client));
         }
     }
+
     let publishing = runtime.spawn(publish(own.clone()));
     let begun = Instant::now();
     let mut kills = 0;
@@ -119,6 +121,7 @@ fn acknowledged_messages_are_not_redelivered_while_leaders_and_subscribers_die()
     let ids = runtime.block_on(publishing).unwrap();
     assert_eq!(ids.len() as u64, MESSAGES);
     assert!(kills > 3, "all was published before the {kills}th leader was killed");
+
     let published = Instant::now();
     let left = || {
         let dead = runtime.block_on(read_dead_letters(&own)).unwrap_or_default();
@@ -132,6 +135,7 @@ fn acknowledged_messages_are_not_redelivered_while_leaders_and_subscribers_die()
         published - begun,
         published.elapsed()
     );
+
     // Allow late redeliveries to arrive.
     std::thread::sleep(Duration::from_secs(3));
     stop.cancel();
@@ -148,7 +152,7 @@ fn acknowledged_messages_are_not_redelivered_while_leaders_and_subscribers_die()
 }
 
 /// Returns the messages that aren't dead-lettered and can't have been acknowledged.
-fn unsettled(seen: &Seen, dead: &[u64]) -> Vec<u64> {
+fn unsettled(seen: &DeliveryRecord, dead: &[u64]) -> Vec<u64> {
     let dead: BTreeSet<&u64> = dead.iter().collect();
     let is_settled = |number: &u64| {
         seen.confirmed.contains_key(number) || seen.unconfirmed.contains(number) || dead.contains(number)
@@ -156,8 +160,8 @@ fn unsettled(seen: &Seen, dead: &[u64]) -> Vec<u64> {
     (0..MESSAGES).filter(|number| !is_settled(number)).collect()
 }
 
-fn verify(subscription: &str, seen: &Seen, dead: &[u64]) {
-    let Seen { confirmed, again, returned, forgotten, redelivered, .. } = seen;
+fn verify(subscription: &str, seen: &DeliveryRecord, dead: &[u64]) {
+    let DeliveryRecord { confirmed, again, returned, forgotten, redelivered, .. } = seen;
     eprintln!(
         "{subscription}: {} acknowledged, {} dead letters, {returned} returned, {forgotten} forgotten, {redelivered} redelivered",
         confirmed.len(),
@@ -192,7 +196,7 @@ async fn prepare(client: &Client) {
     }
 }
 
-/// Publishes everything, and returns the ids of what was acknowledged.
+/// Publishes all messages, and returns the ids of the acknowledged ones.
 async fn publish(client: Client) -> BTreeSet<String> {
     let publisher = client.publisher("orders").build().await.unwrap();
     let message = |number| Message::new(format!("{number}")).ordering_key(format!("customer {}", number % 997));
@@ -233,26 +237,29 @@ fn number_of(data: &[u8]) -> u64 {
 /// A subscriber that processes messages concurrently and acknowledges most of them.
 struct Subscribing {
     subscription: &'static str,
-    /// Seed of its random choices.
+    /// The seed of the subscriber's random choices.
     seed: u64,
     seen: Shared,
     stop: CancellationToken,
-    /// Number of deliveries after which it dies.
+    /// The number of deliveries after which the subscriber dies without closing its stream.
     dies_after: Option<u64>,
 }
 
 impl Subscribing {
     async fn run(self, client: Client) {
         let Self { subscription, seed, seen, stop, dies_after } = self;
-        // Leases aren't extended.
+        // The SDK must not extend leases, so that those of forgotten deliveries expire.
         let subscriber = client.subscriber(subscription).outstanding_messages(400).extend_for(Duration::ZERO);
         let mut subscriber = subscriber.build().await.unwrap();
+
         let mut chance = fastrand::Rng::with_seed(seed);
         let mut answers: FuturesUnordered<BoxFuture<'_, u64>> = FuturesUnordered::new();
-        // Keyed by delivery: a nacked message may be redelivered before the nack is answered.
+        // The messages whose ack is unanswered, keyed by the number of the delivery. The message's number won't do as a
+        // key, because a nacked message may be redelivered before the nack is answered.
         let mut open = BTreeMap::new();
         let mut forgotten = Vec::new();
         let mut taken = 0;
+
         loop {
             let delivery = tokio::select! {
                 next = subscriber.next() => next.expect("a subscriber goes on").unwrap(),
@@ -262,15 +269,18 @@ impl Subscribing {
                 }
                 () = stop.cancelled() => break,
             };
+
             taken += 1;
             if dies_after == Some(taken) {
                 seen.lock().unconfirmed.extend(open.into_values());
                 return;
             }
+
             let number = number_of(&delivery.message.data);
             let is_confirmed = note(&mut seen.lock(), number, delivery.attempt);
             match chance.u32(..1_000) {
-                // If the broker has forgotten the acknowledgement, this one counts as a second.
+                // Acknowledge a confirmed message again. If the broker has lost the first acknowledgement, it answers
+                // `Done` twice, and `verify` fails.
                 _ if is_confirmed => answers.push(acknowledge(delivery, number, &seen).map(move |()| taken).boxed()),
                 _ if number.is_multiple_of(POISON) => answers.push(nack(delivery, taken).boxed()),
                 0..20 => {
@@ -289,13 +299,14 @@ impl Subscribing {
                 }
             }
         }
+
         drop(answers);
         subscriber.close(Duration::from_secs(5)).await;
     }
 }
 
 /// Records a delivery. Returns whether its message has a confirmed acknowledgement.
-fn note(seen: &mut Seen, number: u64, attempt: u32) -> bool {
+fn note(seen: &mut DeliveryRecord, number: u64, attempt: u32) -> bool {
     seen.redelivered += u64::from(attempt > 1);
     let Some(confirmed_at) = seen.confirmed_at.get(&number) else { return false };
     if confirmed_at.elapsed() > TRANSIT_TIME {

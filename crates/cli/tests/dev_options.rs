@@ -46,7 +46,7 @@ fn clients_use_the_advertised_proxy_and_dev_controls_its_nodes_without_it() {
     let mut listeners = Vec::from_iter((0..5).map(|_| runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap()));
     let mut proxies = Vec::from_iter(listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()));
 
-    // The proxy doesn't answer yet.
+    // The proxies don't relay yet, so `dev` must reach its nodes directly.
     let first_three = proxies[..3].join(",");
     let cluster = Cluster::start_with(3, &["--advertise", &first_three]);
     eventually("a leader is killed", || cluster.line("dev kill leader").code.filter(|code| *code == 0));
@@ -54,7 +54,7 @@ fn clients_use_the_advertised_proxy_and_dev_controls_its_nodes_without_it() {
     cluster.line("dev join").fails(2, &["--advertise", &first_three]);
     cluster.line(&format!("dev join --advertise {}", proxies[..4].join(","))).ok();
 
-    // Node 1 changes to the fifth address.
+    // Node 1 moves to the fifth proxy's address.
     proxies.swap_remove(0);
     drop(listeners.swap_remove(0));
     cluster.line(&format!("dev restart 2 --advertise {}", proxies.join(","))).fails(2, &["node 1", "keeps running"]);

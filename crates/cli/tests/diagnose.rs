@@ -12,7 +12,7 @@ use crate::support::{Cluster, eventually, shell};
 
 /// Waits until the diagnosis contains all these texts.
 #[track_caller]
-fn names(cluster: &Cluster, arguments: &str, texts: &[&str]) {
+fn wait_for_diagnosis(cluster: &Cluster, arguments: &str, texts: &[&str]) {
     eventually(&format!("diagnose {arguments} says {texts:?}"), || {
         let result = cluster.line(&format!("diagnose --watch 0s --stuck-after 0s {arguments}"));
         (result.code == Some(10) && texts.iter().all(|text| result.text().contains(text))).then_some(())
@@ -29,10 +29,10 @@ quorate subscription create billing --topic orders; quorate subscription create 
         assert_eq!(run(&format!("quorate diagnose {symptom} --watch 0s --stuck-after 0s")), "no cause found\n");
     }
     run("quorate pub orders s3cret -k s3cret --count 2000; quorate pub jobs x; quorate sub workers --exit");
-    names(&cluster, "backlog", &["billing has a backlog of 2000", "no subscriber", "start one"]);
-    names(&cluster, "bottleneck", &["hot partition orders/", "ordering keys"]);
+    wait_for_diagnosis(&cluster, "backlog", &["billing has a backlog of 2000", "no subscriber", "start one"]);
+    wait_for_diagnosis(&cluster, "bottleneck", &["hot partition orders/", "ordering keys"]);
     run("echo '{\"topic\":\"orders\",\"data\":\"s3cret\"}' | quorate transaction hold --id s3cret");
-    names(&cluster, "transactions", &["half message", "quorate transaction publish orders~"]);
+    wait_for_diagnosis(&cluster, "transactions", &["half message", "quorate transaction publish orders~"]);
 
     let bundle = run("quorate diagnose --watch 0s --stuck-after 0s --bundle bundle.json || cat bundle.json");
     assert!(
@@ -41,16 +41,20 @@ quorate subscription create billing --topic orders; quorate subscription create 
     );
     assert!(["s3cret", "qk_", "PRIVATE"].iter().all(|text| !bundle.contains(text)), "{bundle}");
     run("quorate subscription delete billing");
-    names(&cluster, "backlog", &["filter of subscription workers failed", "test-filter"]);
+    wait_for_diagnosis(&cluster, "backlog", &["filter of subscription workers failed", "test-filter"]);
 }
 
 #[test]
 fn diagnose_finds_node_problems() {
     let cluster = Cluster::start(3);
     let start = format!("start --config {}", cluster.node(1).config.display());
-    names(&cluster, &start, &[&format!("process {} has locked", cluster.pid(1).unwrap()), "port is in use"]);
-    names(&cluster, &format!("{start} --set node.id=2"), &["NODE_MISMATCH"]);
-    names(&cluster, &format!("{start} --set log.files=0"), &["log.files", "server template"]);
+    wait_for_diagnosis(
+        &cluster,
+        &start,
+        &[&format!("process {} has locked", cluster.pid(1).unwrap()), "port is in use"],
+    );
+    wait_for_diagnosis(&cluster, &format!("{start} --set node.id=2"), &["NODE_MISMATCH"]);
+    wait_for_diagnosis(&cluster, &format!("{start} --set log.files=0"), &["log.files", "server template"]);
 
     cluster.line("topic create orders").ok();
     cluster.line("subscription create billing --topic orders --ack-deadline 1s").ok();
@@ -59,7 +63,7 @@ fn diagnose_finds_node_problems() {
     let followers = (1..=3).filter(|node| *node != leader).collect::<Vec<_>>();
     let to_followers =
         |verb: &str| followers.iter().for_each(|node| drop(cluster.line(&format!("dev {verb} {node}")).ok()));
-    // A leader that notices the pause first refuses the message instead.
+    // Retry, because a leader that notices its paused followers in time refuses the message instead of letting it wait.
     eventually("a message has waited for its quorum", || {
         to_followers("pause");
         let mut publisher = cluster.background(&format!("pub orders slow --server {address}"), "log");
@@ -70,11 +74,11 @@ fn diagnose_finds_node_problems() {
     });
 
     post(address, "subscriptions/billing:pull", &json!({ "max_messages": 1, "wait": "20s" }));
-    names(&cluster, "duplicates", &["leases of subscription billing expired", "--ack-deadline"]);
+    wait_for_diagnosis(&cluster, "duplicates", &["leases of subscription billing expired", "--ack-deadline"]);
 
     to_followers("kill");
     cluster.line("pub orders lost --timeout 2s").fails(1, &[]);
-    names(
+    wait_for_diagnosis(
         &cluster,
         "publishing --timeout 3s",
         &["no leader for", "orders/0", &format!("node {} at", followers[0]), "majority", "backup salvage"],

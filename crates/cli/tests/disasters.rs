@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use crate::support::{Cluster, Running, at_least, eventually, reaches, shell};
 
-/// Topics with every kind of state: retention, keys, routes, dead letters, acknowledgements, late and future messages,
-/// a half message.
+/// Commands that create topics with every kind of state: retention, keys, routes, dead letters, acknowledgements,
+/// messages whose delivery time is past or future, and a half message.
 const SHOP: &str = r#"
 quorate topic create orders --partitions 3; quorate topic create invoices; quorate topic create dead; quorate topic create jobs
 quorate topic create accounts --keyed; quorate topic create load --partitions 2
@@ -38,7 +38,8 @@ pub(crate) fn messages(cluster: &Cluster, topic: &str) -> BTreeSet<String> {
 #[track_caller]
 pub(crate) fn consume(cluster: &Cluster, subscription: &str, count: usize) -> BTreeSet<String> {
     let got = cluster.line(&format!("sub {subscription} --count {count} -o raw")).ok().text();
-    // After a restart, a move to the preferred leader delivers the messages in flight again.
+    // Read on until the backlog is empty. After a restart, leadership moves back to the preferred leader, which
+    // delivers the messages in flight again, so the first command may have counted some twice.
     let got = got + &cluster.line(&format!("sub {subscription} --exit -o raw")).ok().text();
     let got: BTreeSet<String> = got.lines().map(str::to_owned).collect();
     assert_eq!(got.len(), count, "distinct messages of {subscription}");
@@ -79,7 +80,8 @@ fn assert_goes_on(cluster: &Cluster) {
     assert_replicas_agree(cluster, "orders");
 }
 
-/// Lets each replica of a topic lead and take a message. Checks that all serve and deliver the same, and are equal.
+/// Makes each replica of a topic the leader in turn, and publishes a message there. Checks that all replicas serve and
+/// deliver the same messages, and that `cluster verify` finds them equal.
 pub(crate) fn assert_replicas_agree(cluster: &Cluster, topic: &str) {
     cluster.line(&format!("subscription create agreed --topic {topic}")).ok();
     let shown = cluster.line(&format!("topic get {topic} -o json")).ok().object();
@@ -101,7 +103,7 @@ pub(crate) fn assert_replicas_agree(cluster: &Cluster, topic: &str) {
         published.is_empty().then_some(())
     });
     cluster.line("subscription delete agreed").ok();
-    // Exit code 3: a leader changed during the comparison.
+    // Exit code 3 means that a leader changed during the comparison, so it is repeated.
     eventually("a complete comparison", || Some(cluster.line("cluster verify")).filter(|it| it.code != Some(3))).ok();
 }
 
@@ -117,7 +119,7 @@ fn a_destroyed_cluster_is_restored_into_five_nodes() {
     let at = directory.path().display();
     let load = first.background(LOAD, "load.log");
     first.line(&format!("backup create {at}")).ok();
-    // A subscriber whose position moves while the next backup is made.
+    // This subscriber moves its position while the next backup is made.
     let printed = first.user().home().join("printed");
     let mut subscriber = first.user().command(&["sub", "loaded", "-o", "json"]);
     let subscriber = Running(subscriber.stdout(fs::File::create(&printed).unwrap()).spawn().unwrap());
@@ -333,7 +335,8 @@ fn a_node_sets_a_damaged_database_aside_and_rebuilds_from_the_others() {
     cluster.line(&format!("server check --config {config}")).fails(1, &["db/CURRENT is missing"]);
     assert!(cluster.line(&format!("server check {both}")).ok().text().contains("will be set aside"));
     assert!(data.join("db").exists());
-    // Damaged initial voters must not bootstrap an empty cluster, even if their settings change afterwards.
+    // A damaged node that is one of the initial voters must not bootstrap an empty cluster, even if it is then started
+    // without the settings that replace its disk.
     for options in [both, format!("--config {config}")] {
         cluster.line(&format!("server {options}")).fails(1, &["Start the other nodes", "damaged-1"]);
     }
@@ -348,7 +351,8 @@ fn a_node_sets_a_damaged_database_aside_and_rebuilds_from_the_others() {
         cluster.wait_healthy();
         assert_eq!(messages(&cluster, "orders").len(), 100);
         drop(node);
-        // The marker that a database leaves when a compaction finds corruption.
+        // Damage the disk for the next round, with the marker file that a node leaves when a compaction finds
+        // corruption.
         fs::write(data.join("damage"), "Corruption: block checksum mismatch").unwrap();
     }
     assert!(["damaged-1/db", "damaged-2/db/CURRENT"].iter().all(|kept| data.join(kept).exists()));

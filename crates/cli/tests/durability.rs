@@ -104,7 +104,7 @@ fn dev_keeps_its_data_unless_it_is_ephemeral() {
     user.run(&["topic", "create", "ledger"]).ok();
     user.run(&["pub", "ledger", "one"]).ok();
 
-    // A second cluster is refused, and so is a directory with other files.
+    // `dev` refuses to start a second cluster, and refuses a directory that holds other files.
     user.run(&start).fails(1, &["running already"]);
     user.run(&["dev", "stop"]).ok();
     user.run(&["dev", "status"]).fails(1, &["no development cluster"]);

@@ -104,7 +104,7 @@ quorate keyring rotate w.json --activate; quorate pub t confidential-two --seal 
     output("quorate keyring import r.json w.json; quorate dlq redrive dead");
     assert_eq!(run("quorate sub s --count 4 --keyring r.json -o raw").fails(3, &[]).text(), "confidential-two\n");
 
-    // Without a dead-letter topic, the rejected messages come again and again.
+    // Without a dead-letter topic, the rejected messages are redelivered forever. `sub --exit` must end all the same.
     output("quorate subscription create loop --topic t --from earliest --retry fixed:10ms");
     run("quorate sub loop --exit --keyring r.json").fails(3, &["couldn't be opened"]);
 
@@ -163,7 +163,7 @@ async fn use_the_sdk(cluster: &Cluster, path: &Path) {
     assert_eq!(read[1].as_ref().unwrap_err().metadata()["offset"], "1");
     assert_eq!((&read[2].as_ref().unwrap().data[..], reader.positions()[&0]), (&b"last"[..], 3));
 
-    // The handler's `?` nacks the plain message. Its second attempt is acknowledged by hand.
+    // The handler's `?` nacks the unsealed message. On its second attempt, the handler acknowledges it explicitly.
     let mut subscriber = client.subscriber("s").keyring(opener.clone()).build().await.unwrap();
     let (sender, mut seen) = tokio::sync::mpsc::unbounded_channel();
     let handler = move |job: Result<Delivery, Unopened>| async move {

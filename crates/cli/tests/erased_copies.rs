@@ -1,4 +1,5 @@
-//! An erasure reaches the messages that other partitions have staged, says what it leaves, and is followed by backups.
+//! An erasure also removes the copies of messages in other partitions' outboxes, and reports what it has to leave.
+//! Later backups drop the erased messages too.
 
 #![allow(clippy::unwrap_used)]
 
@@ -67,16 +68,20 @@ fn after_a_new_backup_and_a_prune_no_file_of_the_backup_has_an_erased_message() 
             assert!(publisher.publish_all(data.into_iter().map(Message::new)).await.iter().all(Result::is_ok));
         });
     };
+
     run("quorate topic create limited --retention-messages 32");
     let first = marked(&mut marks, 300);
     publish(vec![first.clone()]);
-    // Retention closes a segment within a second. The next one makes the file large enough to be reused.
+    // Retention closes the first segment within a second. The messages of the next segment make the backup's file so
+    // large that later runs would reuse it.
     std::thread::sleep(std::time::Duration::from_millis(2_500));
     publish(Vec::from_iter((0..20).map(|_| noise(20_000))));
     run("quorate backup create b");
-    // The file of a run that has failed.
+
+    // A backup run that fails can leave a file like this one behind.
     std::fs::write(backup.join(format!("data/orphan.{}", "0".repeat(64))), first).unwrap();
     assert!(found(&backup, &marks).len() >= 2);
+
     publish(vec![noise(10); 12]);
     eventually("retention removes the first message", || {
         (partition(&cluster, "limited")["log_start_offset"].as_u64() > Some(0)).then_some(())
@@ -87,6 +92,7 @@ fn after_a_new_backup_and_a_prune_no_file_of_the_backup_has_an_erased_message() 
         "{verified}"
     );
     assert_eq!(cluster.metric("quorate_rewrites_finished_total"), 0, "a log without error texts is rewritten");
+
     let verified = run("quorate backup prune b --keep 0s >&2; quorate backup verify b");
     assert!(!verified.contains("may hold"), "{verified}");
     assert_eq!(found(&backup, &marks), [].into(), "the backup has an erased message");

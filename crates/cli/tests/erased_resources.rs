@@ -8,8 +8,9 @@ use std::path::Path;
 use crate::erasure::{Mark, found};
 use crate::support::{Cluster, OlderNode, eventually, shell};
 
-/// Creates resources of many kinds. Each name in angle brackets stands for a marker. The changes of access control come
-/// last, because they make each node save its cluster map.
+/// A script that creates resources of many kinds. Each name in angle brackets is replaced by a marker: a random text
+/// that the test searches for in files. The changes of access control come last, because they make each node save its
+/// cluster map.
 const CREATE: &str = r#"
 post() { curl --silent --show-error --fail-with-body "http://ADDRESS/v1/$1" -d "$2"; }
 quorate topic create dropped --label note=<topic-label>
@@ -75,7 +76,8 @@ impl Markers {
     fn new() -> Self {
         let names = CREATE.split('<').skip(1).map(|rest| rest.split_once('>').unwrap().0);
         let length = size_of::<Mark>() + 2 * MARGIN;
-        // With a fixed seed, no run has a marker that repeats four earlier letters, which LZ4 would replace too.
+        // The seed is fixed so that no marker ever repeats four earlier letters. LZ4 would replace those with a back
+        // reference, and the search would miss the marker.
         let mut rng = fastrand::Rng::with_seed(1);
         let mut letters = || String::from_iter(std::iter::repeat_with(|| rng.lowercase()).take(length));
         Self(names.map(|name| (name, letters())).collect())
@@ -111,7 +113,7 @@ fn no_file_and_no_later_backup_holds_a_text_of_a_deleted_resource() {
     // Node 4 has no replica of the metadata, so it has the filter only in the cluster map that it saves.
     eventually("node 4 saves the map", || markers.found_in(&cluster.data_dir(4)).contains("filter").then_some(()));
 
-    // A restored cluster has got the same texts through imports.
+    // A restored cluster receives the same texts through imports, and must erase them too.
     let restored = Cluster::start(1);
     let backup = cluster.user().home().join("earlier");
     cluster.run(&["backup", "create", backup.to_str().unwrap(), "--with-access"]).ok();
@@ -130,7 +132,7 @@ fn no_file_and_no_later_backup_holds_a_text_of_a_deleted_resource() {
         assert_eq!(markers.found_in(&later), BTreeSet::new(), "in a later backup of the {name} cluster");
     }
 
-    // The only voter starts from its checkpoint, because its log of the metadata is empty.
+    // The erasure has emptied the metadata's log, so the restarted node must get its state from its checkpoint.
     restored.line("dev kill 1").ok();
     restored.line("dev restart 1").ok();
     assert!(restored.line("subscription get kept").ok().text().contains("new"));

@@ -9,14 +9,14 @@ use quorate_client::{Expected, Message, Start, Version};
 
 use crate::support::Cluster;
 
-/// Random bytes, which no compression changes.
+/// Random bytes that identify a message in a file. Compression leaves random bytes unchanged, so a search finds them.
 pub(crate) type Mark = [u8; 16];
 
 pub(crate) fn noise(bytes: usize) -> Vec<u8> {
     std::iter::repeat_with(|| fastrand::u8(..)).take(bytes).collect()
 }
 
-/// Returns the data of a message, and notes the mark in its middle.
+/// Returns random data for a message, and adds the 16 bytes in its middle to `marks`.
 pub(crate) fn marked(marks: &mut HashSet<Mark>, bytes: usize) -> Vec<u8> {
     let data = noise(bytes);
     marks.insert(data[bytes / 2..][..16].try_into().unwrap());
@@ -59,7 +59,8 @@ fn no_file_holds_a_message_that_was_deleted_in_any_way() {
     let mut deleted = HashSet::new();
     let mut kept = HashSet::new();
     let mut ids = Vec::new();
-    // The first round's entries are in tables and blob files, and the second round's only in the journal and the WAL.
+    // The erasure after the first round flushes its entries to RocksDB's tables and blob files. The second round's
+    // entries are only in the journal and in RocksDB's write-ahead log.
     for round in 0..2 {
         runtime.block_on(async {
             let log = client.publisher("log").build().await.unwrap();
@@ -81,7 +82,7 @@ fn no_file_holds_a_message_that_was_deleted_in_any_way() {
             cluster.line("cluster erase --wait").ok();
         }
     }
-    // That erasure has already compacted the first values of the store away.
+    // The erasure after the first round has already compacted away up to three values of the store.
     let before = found(&cluster.data_dir(1), &deleted).into_iter().map(|(mark, _)| mark).collect::<BTreeSet<_>>();
     assert!(before.len() >= deleted.len() - 3, "the scan finds only {} of {}", before.len(), deleted.len());
 
@@ -95,7 +96,7 @@ fn no_file_holds_a_message_that_was_deleted_in_any_way() {
     });
     cluster.line("cluster erase --wait --wait-timeout 2s").fails(3, &["node 3: doesn't answer"]);
     cluster.line("dev restart 3").ok();
-    // A node that is killed during its erasure begins again.
+    // A node that is killed during an erasure starts that erasure again.
     cluster.line("cluster erase").ok();
     cluster.line("dev kill 1").ok();
     cluster.line("dev restart 1").ok();

@@ -1,5 +1,5 @@
-//! The examples of docs/guides/patterns.md and docs/guides/transactions.md as processes, while they and the leaders are
-//! killed.
+//! Runs the example programs of docs/guides/patterns.md and docs/guides/transactions.md, while their processes and the
+//! partitions' leaders are killed.
 
 #![allow(clippy::unwrap_used)]
 
@@ -126,7 +126,7 @@ fn the_copy_once_example_writes_exactly_one_output_per_input() {
     let mut worker = example.work_with_kills("", "numbers", "doubled");
     reaches("numbers that are doubled", COUNT, || {
         assert_eq!(worker.0.try_wait().unwrap(), None, "the worker has ended");
-        // Reading the whole topic at each poll would take the processors from the worker.
+        // Poll the end offset. Reading the whole topic at each poll would take the processors from the worker.
         let topic = cluster.line("topic get doubles -o json").ok().object();
         topic["partition_status"][0]["end_offset"].as_u64().unwrap_or_default().try_into().unwrap()
     });

@@ -39,7 +39,8 @@ async fn one_broken_worker_among_four_makes_no_saga_compensate_and_few_requests_
     let consumers = cluster.line("subscription get shop.do.charge").ok().text();
     assert!(consumers.contains("broken"), "{consumers}");
 
-    // Nothing excuses the failure of a step's only attempt, but the broken worker soon gets few of them.
+    // A step with only one attempt can't be retried at another worker. But the broken worker is soon marked as failing,
+    // and then gets few steps.
     let once = &bus.create_saga("once", [step("notify").attempts(1)]).unwrap();
     let execute = async |id: u32| bus.execute_saga(once, &format!("once-{id}"), &()).await.unwrap().status;
     stream::iter(0..100).map(execute).buffer_unordered(8).count().await;

@@ -56,7 +56,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Fails if the process has exited.
+        // Both calls may fail if the process has exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -72,7 +72,7 @@ fn access_control_can_be_enforced_from_a_clusters_first_start() {
 
     let first = Server::start(&user, &path("1"), &["--found"]);
     let address = first.address("client");
-    // An early request waits, and is never served without a key.
+    // A request that arrives while the cluster bootstraps waits. It is never served without a key.
     run(&format!("--server {address} --timeout 20s topic ls")).fails(1, &["has no API key"]);
     let key = path("1/admin.key");
     assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, 0o600);

@@ -59,7 +59,7 @@ fn requests_are_limited_by_their_decoded_size_and_need_a_key_first() {
     let reflection = "grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let connection = Connection::open(&teams.0.node(1).client, "").await;
-        // Reflection needs no key, and repeats the request's host in its response.
+        // Reflection needs no key, and repeats the request's host in its response. So a large request must be refused.
         for (host_bytes, is_served) in [(100, true), (1 << 20, false)] {
             let list = frame(&[field(1, &vec![b'a'; host_bytes]), field(7, b"")].concat());
             let response = connection.call(reflection, list, false, Duration::from_secs(60)).await.unwrap();
@@ -97,11 +97,11 @@ fn small_compressed_batches_take_no_more_memory_than_the_budget() {
         let published =
             connection.call("quorate.v1.PublisherService/PublishStream", requests.collect(), false, timeout);
         assert_eq!(published.await.unwrap().code, 0);
-        // A subscriber with credit for everything, which reads nothing.
+        // Open a subscriber that has credit for all messages, but reads none.
         let credit = [number(1, 100_000), number(2, 1 << 30)].concat();
         let open = frame(&field(1, &[field(1, b"all"), field(3, &credit)].concat()));
         let _unread = connection.begin("quorate.v1.SubscriberService/Subscribe", open, false, false).await;
-        // Each small message would keep its whole batch in memory.
+        // Each small message shares a batch with one of 16 MiB. Its delivery must not keep the whole batch in memory.
         let pulled = tokio::task::block_in_place(|| cluster.line(&format!("sub small --count {BATCHES} -o raw")).ok());
         assert_eq!(pulled.text().lines().count() as u64, BATCHES);
     });
@@ -122,7 +122,7 @@ fn headers_and_metrics_connections_are_limited() {
     let slow = |address: &str| {
         let mut connection = TcpStream::connect(address).unwrap();
         connection.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        // The node may have closed it already.
+        // The node may have closed the connection already.
         let _ = connection.write_all(b"GET /v1/topics HTTP/1.1\r\nhost: localhost\r\n");
         connection
     };

@@ -30,7 +30,7 @@ fn a_read_over_http_has_the_same_messages_as_the_command_line() {
     assert_eq!((over_http.len(), over_http), (2, printed));
 }
 
-/// The JSON answer of `/v1/PATH`, with further arguments for curl.
+/// Requests `/v1/PATH` with curl and these further arguments, and returns the JSON response.
 pub(crate) fn curl(address: &str, path: &str, arguments: &[&str]) -> Value {
     let result =
         Command::new("curl").args(["-s", "-m", "60", &format!("http://{address}/v1/{path}")]).args(arguments).output();

@@ -11,7 +11,8 @@ use quorate_client::Delivery;
 
 use crate::support::{Cluster, eventually};
 
-/// Runs a worker for three messages of one key, whose first call never ends. Returns the offsets that were handled.
+/// Runs a worker for three messages of one ordering key. The first call of its handler never returns. Returns the
+/// offsets that were handled.
 fn handled_offsets(cluster: &Cluster, options: &str) -> Vec<u64> {
     cluster.line("topic create jobs --partitions 1").ok();
     cluster.line(&format!("subscription create workers --topic jobs --ack-deadline 2s {options}")).ok();

@@ -48,7 +48,7 @@ fn commands_show_kafka_records_as_messages_and_backups_and_mirrors_keep_the_batc
     source.line("topic create orders --partitions 1").ok();
     source.line("subscription create work --topic orders").ok();
     let tombstone = KafkaRecord::default().keyed(vec![0xff, 0]).with_header("h", "1").with_header("h", "2").at(-1);
-    // A producer that mistakes nanoseconds for milliseconds.
+    // This timestamp is that of a producer that sends nanoseconds instead of milliseconds.
     let late = KafkaRecord::of("late").with_header("large", vec![0xff; 5_000]).at(1_700_000_000_000_000_000);
     let batch = KafkaBatch { compression: Compression::Gzip, ..KafkaBatch::of([tombstone, late]) };
     produce(&source, "orders", &batch);
@@ -67,7 +67,7 @@ fn commands_show_kafka_records_as_messages_and_backups_and_mirrors_keep_the_batc
     let listed = curl(&source.node(1).client.to_string(), "topics/orders/messages", &[]);
     assert_eq!(listed["messages"].as_array().map(Vec::len), Some(2), "{listed}");
 
-    // Pub/Sub's retention would drop a message from 1970.
+    // A record without a timestamp must not count as published in 1970, or Pub/Sub's retention would drop it.
     let address = source.node(1).client.to_string();
     let create =
         |path: &str, body: &str| curl(&address, &format!("projects/default/{path}"), &["-X", "PUT", "-d", body]);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::support::{Cluster, eventually, shell};
 
-/// Sets one setting of a topic with `IncrementalAlterConfigs`, version 0. This crate doesn't depend on Kafka's codec.
+/// Sets one setting of a topic with a hand-encoded `IncrementalAlterConfigs` request of version 0.
 pub(crate) fn set(cluster: &Cluster, topic: &str, name: &str, value: &str) {
     let text = |text: &str| [&u16::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat();
     let header = [0, 44, 0, 0, 0, 0, 0, 1, 0, 0];

@@ -19,7 +19,7 @@ fn backups_mirrors_and_ledgers_get_a_message_that_was_published_behind_an_open_t
     let source = Cluster::start(1);
     let directory = tempfile::tempdir().unwrap();
     let run = |commands: &str| typed(&source, directory.path(), commands).ok();
-    // The aborted offset is signed as missed, which has exit code 3.
+    // The ledger may sign the aborted offset as missed, and then exits with code 3.
     let sign = "quorate ledger run t --store store --key k.key --once || test $? = 3";
     run("quorate ledger keygen example.com/test --file k.key");
     run("quorate topic create t --partitions 1; quorate pub t before");
@@ -50,7 +50,7 @@ fn an_open_transaction_holds_up_no_backup_and_the_next_run_has_its_records() {
     run("quorate topic create t --partitions 1; quorate pub t before").ok();
     let transaction = kafka.begin("app", Duration::from_secs(900)).unwrap();
     kafka.produce("t", "committed later", Some(&transaction)).unwrap();
-    // A large file isn't rewritten by the next run.
+    // Make the backup's file so large that the next run would reuse it instead of rewriting it.
     run("seq -f %0300000g 1 | quorate pub t --compression none").ok();
     let first = run("quorate backup create b -o json").ok();
     assert_eq!(first.object()["open_transactions"], serde_json::json!([{ "topic": "t", "partition": 0, "offset": 1 }]));

@@ -50,7 +50,7 @@ fn pulled_messages_stay_in_flight_through_transfers_and_a_rolling_restart() {
     assert_eq!(held.len(), 2);
     (0..2).for_each(|_| transfer(&cluster));
     (1..=3).for_each(|node| restart(&cluster, node));
-    // A redelivery would come before the new message.
+    // If a held message were redelivered, it would come before this new message.
     cluster.line("pub jobs c").ok();
     let next = pull(&cluster, "20s");
     assert_eq!(Vec::from_iter(next.iter().map(|it| &it["offset"])), [2], "{next:?}");
@@ -108,6 +108,7 @@ fn busy_workers_get_each_message_once_while_leadership_moves() {
     let runtime = Runtime::new().unwrap();
     let lines = String::from_iter((0..MESSAGES).map(|number| format!("{number}\n")));
     cluster.user().run_with_input(&["pub", "jobs"], lines.as_bytes()).ok();
+
     let (handled, results) = std::sync::mpsc::sync_channel(0);
     for _ in 0..2 {
         let client = runtime.block_on(async { cluster.client() });
@@ -125,6 +126,7 @@ fn busy_workers_get_each_message_once_while_leadership_moves() {
             }
         });
     }
+
     let mut offsets = BTreeSet::new();
     std::thread::scope(|scope| {
         for number in 0..MESSAGES {
@@ -146,11 +148,13 @@ fn a_leader_that_stops_while_acks_are_in_flight_passes_its_unacknowledged_leases
         cluster.user().run_with_input(&["pub", "jobs"], lines.as_bytes()).ok();
         let leader = cluster.leader("jobs", 0);
         let other = &cluster.node(leader % 3 + 1).client;
+
         let mut held = Vec::new();
         while held.len() < 200 {
             let pulled = post(other, "subscriptions/workers:pull", &json!({"max_messages": 200, "wait": "20s"}));
             held.extend(pulled["deliveries"].as_array().into_iter().flatten().map(|it| it["ack_id"].clone()));
         }
+
         let is_stopped = AtomicBool::new(false);
         let (began, has_begun) = std::sync::mpsc::channel();
         std::thread::scope(|scope| {
@@ -168,6 +172,7 @@ fn a_leader_that_stops_while_acks_are_in_flight_passes_its_unacknowledged_leases
             restart(&cluster, leader);
             is_stopped.store(true, Ordering::Relaxed);
         });
+
         cluster.line("pub jobs new").ok();
         let next = pull(&cluster, "20s");
         assert_eq!(next.len(), 1, "a redelivery would come before the new message: {next:?}");

@@ -1,4 +1,4 @@
-//! `quorate ledger`: proofs, interrupted signers, and histories that differ.
+//! `quorate ledger`: proofs, signers that are interrupted, and topics whose messages differ from the signed ones.
 
 #![allow(clippy::unwrap_used)]
 
@@ -90,7 +90,7 @@ fn an_interrupted_signer_signs_the_same_tree_and_a_topic_with_changed_messages_i
     let run = |commands: &str| setup.run(commands);
     run("quorate ledger run t --store store --key k.audit --once").fails(1, &["private key"]);
     run("sign; cp store/t/0/checkpoint at-0").ok();
-    // Trees that end before, at and after the end of a tile.
+    // Sign trees that end before, at and after the end of a tile, which has 256 hashes.
     for (size, count) in [(1, 1), (255, 254), (256, 1), (600, 344)] {
         run(&format!("quorate pub t word --count {count}; sign; cp store/t/0/checkpoint at-{size}")).ok();
     }
@@ -103,7 +103,8 @@ fn an_interrupted_signer_signs_the_same_tree_and_a_topic_with_changed_messages_i
     run("quorate backup create backup; cp -r store before; quorate pub t yes and more").ok();
     run("prove 600").fails(1, &["isn't signed yet"]);
 
-    // The signer stops after its step, or after its tiles. Meanwhile a message of that step is deleted.
+    // Simulate a signer that stopped after it wrote its step file, or after its tiles too. Meanwhile a message of that
+    // step is deleted. The next signer must still arrive at the same checkpoint.
     run("sign; mv store after; quorate message delete $(id 601)").ok();
     for written in ["steps", "steps tile"] {
         let restore =
@@ -122,7 +123,7 @@ fn an_interrupted_signer_signs_the_same_tree_and_a_topic_with_changed_messages_i
     let found = run("audit -o json").fails(3, &["deleted: 601", "missed: 603"]).object();
     assert_eq!(found["intact"], 603, "{found}");
 
-    // The topic returns to its backup, and continues with another word.
+    // The topic is restored from its backup, and gets a different message at an offset that is already signed.
     run("quorate topic delete t; quorate restore backup --skip-offsets 0; sign").fails(1, &["end of the log: 600-604"]);
     run("quorate pub t no; audit").fails(1, &["changed: 600;"]);
     run("sign").fails(1, &["history of topic t differs", "changed: 600"]);
@@ -177,7 +178,8 @@ fn a_signer_that_is_behind_does_not_set_the_checkpoint_back() {
     let line = format!("ledger run t --store {0}/store --key {0}/k.key --every 1s", setup.directory.path().display());
     let mut behind = setup.cluster.background(&line, "signer.log");
     eventually("it has signed", || size().filter(|size| size == "1"));
-    // The damaged third step stops that signer after it has repeated the second.
+    // Pause the first signer while another signs two more steps, and damage the last step. The first signer then
+    // repeats the second step, and stops at the third.
     let pid = behind.0.id();
     setup
         .run(&format!(
@@ -213,7 +215,7 @@ fn a_signer_without_a_lock_warns_and_counts_its_checkpoints() {
     };
     assert!(!setup.run(sign).ok().err.contains("neither a lock"));
     assert_eq!(count(), Some(0));
-    // A link into a missing directory can be neither created nor opened.
+    // Make locking fail: a symbolic link into a missing directory can be neither created nor opened.
     setup.run("ln -sf missing/lock store/t/0/checkpoint.lock").ok();
     assert!(setup.run(sign).ok().err.contains("neither a lock"));
     assert_eq!(count(), Some(1));

@@ -8,7 +8,7 @@ use quorate_server::config::KEYS;
 
 use crate::support::page;
 
-/// The first cells of the rows of all tables.
+/// The names of the documented limits: the first cell of each row of the page's tables.
 fn limits_of_the_page() -> BTreeSet<String> {
     let page = page("docs/reference/limits.md");
     let cells = page.lines().filter_map(|line| line.strip_prefix("| ")?.split(" |").next());

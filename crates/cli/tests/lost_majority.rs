@@ -74,7 +74,7 @@ fn without_a_majority_health_checks_fail_and_commands_time_out() {
         cluster.run(&["dev", "kill", node]).ok();
     }
 
-    // The metadata group and the partitions.
+    // The 13 Raft groups are that of the metadata, and those of the twelve partitions.
     eventually("the metrics show groups without a leader", || {
         get(&metrics, "/metrics").contains(r#"quorate_raft_impaired_groups{lacks="leader"} 13"#).then_some(())
     });
@@ -88,7 +88,7 @@ fn without_a_majority_health_checks_fail_and_commands_time_out() {
     let in_time = |arguments: &[&str], expected_texts: &[&str]| {
         let begun = Instant::now();
         cluster.run(&[&["--server", &server, "--timeout", "3s"], arguments].concat()).fails(1, expected_texts);
-        // Far below the default timeout of any command, even on a slow machine.
+        // The limit is far below the default timeout of any command, but leaves room for a slow machine.
         assert!(begun.elapsed() < Duration::from_secs(15), "{arguments:?} took {:?}", begun.elapsed());
     };
     in_time(&["read", "tea", "--exit"], &["NO_LEADER", "partitions 0, 1, 2"]);
@@ -107,14 +107,16 @@ fn without_a_majority_health_checks_fail_and_commands_time_out() {
     in_time(&["cluster", "rebalance"], &["NO_LEADER", "metadata group"]);
     in_time(&["partition", "move", "dregs", "0", "--from", "1", "--to", "2"], &["NO_LEADER", "metadata group"]);
     in_time(&["node", "drain", "1"], &["NO_LEADER", "metadata group"]);
-    // The report says that it is incomplete, because operators rely on it to close the cluster.
+    // The access report must say that it is incomplete, because operators rely on it to decide whether to close the
+    // cluster.
     let report = |format: &str| cluster.run(&["--server", &server, "access", "report", "-o", format]).ok();
     assert!(report("text").text().ends_with("The report is incomplete: no answer from node 2, 3\n"));
     assert_eq!(report("json").object(), json!({ "unavailable_node_ids": [2, 3] }));
     let read = cluster.run(&["--server", &server, "read", "tea", "--exit", "--from-follower", "-o", "raw"]).ok();
     assert_eq!(read.text().len(), 8, "what is committed can be read without a leader");
 
-    // The same node, bootstrapping a cluster with two nodes that are down.
+    // Commands also time out with the cause at a node that bootstraps a new cluster while the other two voters are
+    // down.
     cluster.run(&["dev", "kill", "1"]).ok();
     let config = cluster.node(1).config.display().to_string();
     let data_dir = format!("node.data_dir={}", cluster.user().home().join("founder").display());

@@ -24,13 +24,13 @@ fn no_published_line_is_lost_when_the_leader_is_killed() {
     let file = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../Cargo.lock"));
     let lines = lines_of(&fs::read(file).unwrap());
 
-    // A topic, and the lines of a real file.
+    // Create a topic, and publish the lines of a real file.
     cluster.run(&["topic", "create", "books", "--partitions", "6"]).ok();
     let summary = cluster.run(&["pub", "books", "--file", file.to_str().unwrap(), "-o", "json"]).ok().object();
     assert_eq!(counts(&summary), (lines.len() as u64, 0, 0), "{summary}");
 
-    // Kill a partition's leader while more lines are published. The last part is held back until then, so that it needs
-    // the new leader.
+    // Kill a partition's leader while more lines are published. The last 10,000 lines are held back until the kill, so
+    // that they need the new leader.
     let leader = cluster.leader("books", 0);
     let arguments = ["pub", "books", "-o", "json"];
     let mut publish = cluster.user().command(&arguments).stdin(Stdio::piped()).spawn().unwrap();
@@ -59,7 +59,7 @@ fn no_published_line_is_lost_when_the_leader_is_killed() {
     let summary = cluster.user().run_with_input(&["pub", "books", "-o", "json"], &odd.join(&b'\n')).ok().object();
     assert_eq!(counts(&summary), (odd.len() as u64, 0, 0), "{summary}");
 
-    // Everything is there, byte for byte, once.
+    // Every published line is read back exactly once, byte for byte.
     let messages = cluster.run(&["read", "books", "--from", "earliest", "--exit", "-o", "json"]).ok().objects();
     let mut read: Vec<Vec<u8>> = messages.iter().map(data).collect();
     let mut sent: Vec<Vec<u8>> = lines.iter().chain(&numbered).cloned().chain(odd.map(<[u8]>::to_vec)).collect();
@@ -68,7 +68,7 @@ fn no_published_line_is_lost_when_the_leader_is_killed() {
     assert_eq!(read.len(), sent.len());
     assert!(read == sent, "what was read differs from what was published");
 
-    // Within a partition: offsets without gaps, lines in the order of the file.
+    // Within a partition, the offsets have no gaps, and the lines are in the order of their input.
     let partitions = by_partition(&messages);
     assert_eq!(partitions.len(), 6, "every partition got something");
     for (partition, messages) in partitions {

@@ -27,7 +27,8 @@ fn an_idle_replica_takes_less_than_70_kib() {
     assert!(each_kib < 70, "{each_kib} KiB per replica");
 }
 
-/// Each reader fills its socket and stops. Unreserved, their messages would take about 200 MiB of one node.
+/// Each reader fills its socket and stops. If readers didn't reserve memory from the budget, their messages would take
+/// about 200 MiB of one node.
 #[test]
 fn paused_readers_of_large_messages_take_little_more_memory_than_the_read_ahead_budget() {
     const READERS: usize = 150;

@@ -55,7 +55,8 @@ fn a_cancelled_message_is_delivered_neither_after_a_failover_nor_a_seek_nor_a_re
     assert_eq!(listed(&restored, "cancelled"), ["second", "later"]);
 }
 
-/// With an ordering key, the worker has taken the later jobs, and they wait behind the running one.
+/// In the ordered subscription, the worker's SDK has already taken the later jobs, and they wait behind the running job
+/// of their key.
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelling_recalls_a_workers_prefetched_job_and_with_even_if_running_its_running_job() {
     let cluster = Cluster::start(1);

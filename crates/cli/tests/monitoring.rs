@@ -1,4 +1,4 @@
-//! Alerts and dashboard: checked by Prometheus itself, over a real cluster.
+//! The alerts and the dashboard, checked by Prometheus itself: with `promtool`, and against a real cluster.
 
 #![allow(clippy::unwrap_used)]
 
@@ -50,7 +50,8 @@ fn each_alert_fires_only_under_its_condition() {
     }
 }
 
-/// Whether a query reads a total that a partition replicates, and that only its leader exports.
+/// Whether a query reads a subscription's total. Such a total is replicated with its partition and exported only by the
+/// leader, so its series moves from node to node.
 fn reads_replicated_total(query: &str) -> bool {
     let mut names = query.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
     names.any(|name| name.starts_with("quorate_subscription_") && name.ends_with("_total"))

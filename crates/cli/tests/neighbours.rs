@@ -1,4 +1,4 @@
-//! A careless team takes a closed cluster's resources to their limits, and a quiet one doesn't notice.
+//! In a closed cluster, a careless team `a` uses resources up to their limits, and a quiet team `b` must not notice.
 
 #![allow(clippy::unwrap_used)]
 
@@ -29,7 +29,8 @@ impl Teams {
         curl(&self.0.node(1).client, path, &arguments)
     }
 
-    /// Opens an HTTP stream as team `a`, and reads up to the line that has `wanted`. `None`: it is refused.
+    /// Opens an HTTP stream as team `a`, and reads up to the line that contains `wanted`. Returns `None` if the stream
+    /// is refused.
     fn open_stream(&self, node: u64, path: &str, wanted: &str) -> Option<TcpStream> {
         let address = &self.0.node(node).client;
         let key = self.key("a.lead");
@@ -47,7 +48,7 @@ impl Teams {
         self.call(team, "POST", &format!("schemas/{team}.{name}"), &body)
     }
 
-    /// Team `b` publishes, reads and works through every protocol, and creates something new.
+    /// Checks that team `b` can publish, read and consume through every protocol, and create a topic and a schema.
     fn quiet_team_works(&self, round: &str) {
         self.by("b.lead", &format!("pub b.orders {round}")).ok();
         let kafka = Kafka::new(&self.0, Some(self.key("b.lead")));
@@ -82,7 +83,7 @@ fn a_careless_team_uses_up_its_part_of_each_limit_and_another_team_sees_no_error
             ("limits", "requests", Some("160")),
             ("limits", "partitions_per_node", Some("60")),
             ("limits", "share_configured", Some("true")),
-            // On a busy machine, an election would end the quiet team's lease.
+            // Detect failures slowly. Otherwise an election on a busy machine would end the quiet team's lease.
             ("detection", "suspect_after_ms", Some("5s")),
         ];
         cluster.reconfigure(node, &settings);

@@ -1,4 +1,4 @@
-//! Today's commands at stand-ins for released nodes. The suite `old-nodes` uses the real ones.
+//! The current commands, run against stand-ins for the nodes of earlier releases. The suite `old-nodes` uses real ones.
 
 use crate::apply::{SHOP, apply, names};
 use crate::support::{Cluster, OlderNode};

@@ -101,12 +101,15 @@ fn messages_are_looked_up_listed_and_deleted() {
     let read_matching = |filter| cluster.run(&["read", "tea", "--exit", "--filter", filter, "-o", "json"]);
     assert_eq!(data(&read_matching("attributes.kind == 'green' && offset > 0").ok().objects()), ["two", "three"]);
     read_matching("offset >").fails(1, &["INVALID_FILTER", "filter, line 1"]);
+
     assert_eq!(data(&list(&["--key", "pot"])), [""; 0]);
     assert_eq!(data(&list(&["--from", "2", "--key", "cup"])), ["three"]);
     assert_eq!(data(&list(&["--before", "2020-01-01T00:00:00Z"])), [""; 0]);
+
     let ids: Vec<String> = list(&[]).iter().map(|it| it["message_id"].as_str().unwrap().to_owned()).collect();
     let get = |id: &str| cluster.run(&["message", "get", id, "-o", "json"]);
     assert_eq!(get(&ids[1]).ok().object(), list(&["--from", "1"])[0]);
+
     let done = cluster.run(&["message", "delete", &ids[1], &ids[1], "-o", "json"]).ok().object();
     assert_eq!((&done["deleted"], &done["absent"]), (&1.into(), &1.into()));
     get(&ids[1]).fails(1, &["MESSAGE_NOT_FOUND", &ids[1]]);
@@ -115,11 +118,13 @@ fn messages_are_looked_up_listed_and_deleted() {
     assert_eq!(cluster.run(&["sub", "waiters", "--count", "2", "-o", "raw"]).ok().text(), "one\nthree\n");
     let shown = cluster.run(&["topic", "get", "tea", "-o", "json"]).ok().object();
     assert_eq!(shown["partition_status"][0]["deleted_messages"], 1);
+
     let result = in_india(&cluster, &["message", "purge", "tea", "--before", "2020-01-01 12:00"]);
     assert!(result.contains("topic tea from before 2020-01-01 12:00:00 +05:30"), "{result}");
     assert_eq!(data(&read(&cluster, "tea")), ["one", "three"]);
     cluster.run(&["message", "purge", "tea", "--before", "2"]).ok();
     assert_eq!(data(&read(&cluster, "tea")), ["three"]);
+
     get("0u").fails(1, &["message_id", "0u"]);
     cluster.run(&["message", "delete"]).fails(2, &["MESSAGE_IDS"]);
     cluster.run(&["message", "purge", "tea"]).fails(2, &["--before"]);
@@ -143,13 +148,13 @@ fn dead_letters_are_listed_shown_and_published_again() {
     assert_eq!(data(&peek(&["--count", "2", "--oldest", "-o", "json"]).objects()), ["one", "two"]);
     assert_eq!(row(), dead, "nothing was changed");
 
-    // A run that redrives nothing deletes its subscription.
+    // A failed run that has redriven nothing deletes the subscription that it created to track its progress.
     let subscriptions = || cluster.run(&["subscription", "ls", "-o", "json"]).ok().objects().len();
     cluster.run(&["dlq", "redrive", "dregs", "--to", "nowhere"]).fails(1, &["TOPIC_NOT_FOUND", "nowhere", "--to"]);
     cluster.run(&["dlq", "redrive", "tea"]).fails(1, &["tea 0@0", "isn't a dead letter"]);
     assert_eq!(subscriptions(), 1, "that of the waiters");
 
-    // The first run redrives one, the second the rest, and the third nothing.
+    // The first run redrives one dead letter, the second the other two, and the third none.
     for (flags, redriven) in [(&["--count", "1"][..], 1), (&["--rate", "100"], 2), (&[], 0)] {
         let done = cluster.run(&[&["dlq", "redrive", "dregs", "-o", "json"], flags].concat()).ok().object();
         assert_eq!((&done["redriven"], &done["topic"]), (&redriven.into(), &"dregs".into()));
@@ -161,7 +166,7 @@ fn dead_letters_are_listed_shown_and_published_again() {
         assert_eq!((&first["ordering_key"], &first["attributes"]), (&again["ordering_key"], &again["attributes"]));
     }
 
-    // A message that was published directly has no source topic.
+    // A message that was published directly to the dead-letter topic has no source topic to return to.
     cluster.run(&["pub", "dregs", "stray"]).ok();
     cluster.run(&["dlq", "redrive", "dregs"]).fails(1, &["dregs 0@3", "--to"]);
     cluster.run(&["dlq", "redrive", "dregs", "--to", "nowhere"]).fails(1, &["TOPIC_NOT_FOUND", "nowhere", "--to"]);
@@ -227,14 +232,14 @@ fn plan(cluster: &Cluster) -> Vec<Value> {
 }
 
 /// A `cluster rebalance` process, paused after it has printed its plan.
-struct Halted<'a> {
+struct PausedRebalance<'a> {
     arguments: &'a [&'a str],
     rebalance: Child,
-    /// Stays open: a command ends when nobody reads its output.
+    /// Keeps the command's standard output open, because the command exits when that pipe is closed.
     _out: Lines<BufReader<ChildStdout>>,
 }
 
-impl<'a> Halted<'a> {
+impl<'a> PausedRebalance<'a> {
     fn begin(cluster: &Cluster, arguments: &'a [&'a str], planned: &[Value]) -> Self {
         let mut rebalance = cluster.user().command(arguments).spawn().unwrap();
         let mut out = BufReader::new(rebalance.stdout.take().unwrap()).lines();
@@ -255,7 +260,8 @@ fn a_rebalance_continues_when_a_planned_move_is_already_done() {
     let cluster = Cluster::start(3);
     cluster.run(&["topic", "create", "orders", "--partitions", "30", "--replication-factor", "1"]).ok();
     cluster.wait_healthy();
-    // Node 2 gets 12 replicas and the others 9 each, which the cluster tolerates.
+    // Unbalance the cluster: node 2 gets 12 replicas and the others 9 each, which is too little for the cluster to
+    // correct by itself.
     let rows = cluster.run(&["partition", "ls", "orders", "-o", "json"]).ok().objects();
     let held_by = |node: u64| -> Vec<&Value> {
         rows.iter().filter(|row| row["replica_node_ids"][0] == node).map(|row| &row["partition"]).collect()
@@ -269,8 +275,8 @@ fn a_rebalance_continues_when_a_planned_move_is_already_done() {
     let planned = plan(&cluster);
     assert!(planned.len() >= 2, "{planned:?}");
 
-    // Another command makes the last move of the plan.
-    let rebalance = Halted::begin(&cluster, &["cluster", "rebalance", "-o", "json"], &planned);
+    // While the rebalance is paused, another command makes the last move of its plan.
+    let rebalance = PausedRebalance::begin(&cluster, &["cluster", "rebalance", "-o", "json"], &planned);
     let last = planned.last().unwrap();
     partition_move(&cluster, &last["partition"], &last["from_node_id"], &last["to_node_id"]);
     rebalance.finish().ok();

@@ -30,7 +30,7 @@ fn pub_parses_each_input_format_into_messages() {
         cluster.user().run_with_input(&[&["pub", topic, "-o", "json"], flags].concat(), input)
     };
 
-    // Copy a topic with all message fields.
+    // The JSON that `read` prints can be published again, and keeps all fields of the messages.
     for topic in ["original", "copy"] {
         cluster.run(&["topic", "create", topic, "--partitions", "2"]).ok();
     }
@@ -80,7 +80,7 @@ fn pub_parses_each_input_format_into_messages() {
     let empty = publish("tea", &["--skip-empty"], b"\nd\n\n").ok().object();
     assert_eq!(empty["published"], 1);
 
-    // A few messages without a key share the partitions.
+    // Even a few messages without a key are spread over the partitions.
     cluster.run(&["topic", "create", "shared", "--partitions", "3"]).ok();
     publish("shared", &["a", "b", "c"], b"").ok();
     let partitions: BTreeSet<_> = read(&cluster, "shared").iter().map(|it| it["partition"].as_u64()).collect();
@@ -111,7 +111,7 @@ fn a_run_ends_when_its_topic_was_deleted_and_created_again(cluster: &Cluster) {
     cluster.run(&["topic", "delete", "short-lived"]).ok();
     cluster.run(&["topic", "create", "short-lived"]).ok();
     support::eventually("the command ends, although its input doesn't", || {
-        // Fails once the command has exited.
+        // The write fails once the command has exited.
         _ = input.write_all(b"to the second\n");
         endless.try_wait().unwrap()
     });

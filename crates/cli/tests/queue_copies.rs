@@ -1,4 +1,4 @@
-//! Backups and mirrors of a queue that frees its jobs meanwhile.
+//! Backups and mirrors of a queue that removes its acknowledged jobs while it is being copied.
 
 #![allow(clippy::unwrap_used)]
 
@@ -23,7 +23,8 @@ fn partition(cluster: &Cluster) -> Value {
     cluster.line("topic get jobs -o json").ok().object()["partition_status"][0].clone()
 }
 
-/// A client whose responses take a permit for each byte.
+/// Returns a client behind a proxy that takes a permit from `bytes` for each byte of a response. The client stalls
+/// while there are no permits.
 async fn limited_client(cluster: &Cluster, bytes: Arc<Semaphore>) -> Client {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let node = cluster.node(1).client.clone();
@@ -48,8 +49,9 @@ async fn limited_client(cluster: &Cluster, bytes: Arc<Semaphore>) -> Client {
     Client::builder().servers(cluster.servers()).connector(Arc::new(move |_| dial(address.clone()))).build().unwrap()
 }
 
-/// Acknowledges all jobs while a backup stalls in its first page. Returns the acknowledged and the waiting jobs after a
-/// restore.
+/// Acknowledges all jobs while a backup stalls in its first page, and restores that backup. Returns the numbers of
+/// acknowledged and of waiting jobs in the restored queue. With `hold_yields`, a size limit makes the queue remove the
+/// jobs that it was keeping for the backup.
 async fn back_up_while_draining(hold_yields: bool) -> (u64, u64) {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
@@ -108,7 +110,8 @@ async fn a_mirrored_queue_keeps_its_jobs_and_their_states_until_a_newer_sync_com
     let mirror = target.background(&format!("mirror run --topic jobs --from {}", source.servers().join(",")), "log");
     wait_for_sync(&target, "jobs");
     drop(mirror);
-    // A mirror sends this if the source's log starts later, and may end before it sends the new positions.
+    // A mirror sends this request if the source's log starts at a later offset. The mirror may then die before it sends
+    // the subscriptions' new positions.
     let exported = target.client().archive().export_metadata(ExportMetadataRequest::default()).await.unwrap();
     let group_id = ClusterMap::decode(&exported.cluster_map).unwrap().topic("jobs").unwrap().partitions[0].group.get();
     let request = ImportPartitionRequest { group_id, start_offset: Some(100), ..Default::default() };
@@ -121,7 +124,7 @@ async fn a_mirrored_queue_keeps_its_jobs_and_their_states_until_a_newer_sync_com
     assert_eq!(target.line("sub again --count 1 -o raw").ok().text(), "second\n");
 }
 
-/// Adds a run as the command of 0.3.0 does.
+/// Adds a run to a backup in the way that the command of 0.3.0 does.
 async fn back_up_as_older_command(source: &Cluster, location: &str) {
     let store = Store::create(location).unwrap();
     backup::create_without_jobs(&source.client(), &store, backup::Options::default()).await.unwrap();

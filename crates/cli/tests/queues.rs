@@ -74,7 +74,7 @@ fn a_route_and_dead_letters_wait_for_a_full_queue_and_lose_nothing() {
     assert_eq!(partition(&cluster, "full")["end_offset"], 2);
 
     std::thread::scope(|scope| {
-        // Kafka's producers get an error that they retry.
+        // A Kafka producer gets an error that it retries until the queue has room.
         scope.spawn(|| Kafka::new(&cluster, None).produce("full", "kafka", None).unwrap());
         let handled = cluster.line("sub workers --count 5 -o raw").ok().text();
         let mut handled = Vec::from_iter(handled.lines());

@@ -26,7 +26,7 @@ fn check(name: &str, title: &str, body: &str) {
     assert!(written == generated, "{path} is out of date, first at {difference:?}\n{NOTICE}");
 }
 
-/// Appends the help of a command and of all its subcommands. The common options stand once, with the top command.
+/// Appends the help of a command and of all its subcommands. The common options appear only once, with the top command.
 fn describe(user: &User, command: &[&str], out: &mut String) {
     // Under `cargo xtask coverage`, this variable keeps the program from writing into the current directory.
     let counters = env::vars_os().filter(|(name, _)| name == "LLVM_PROFILE_FILE");
@@ -96,7 +96,8 @@ fn the_configuration_reference_has_every_key() {
     check("configuration", "Configuration reference", &body);
 }
 
-/// A metric with labels is exported only after its first event, so rows that this run doesn't produce are kept.
+/// A metric with labels is exported only after its first event. So the page keeps the rows of metrics that this test's
+/// node doesn't export.
 #[test]
 fn the_metrics_reference_has_every_metric_that_a_node_exports() {
     let cluster = Cluster::start(1);

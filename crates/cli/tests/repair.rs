@@ -26,7 +26,7 @@ fn journal_files(cluster: &Cluster, node: u64) -> Vec<PathBuf> {
     fs::read_dir(cluster.data_dir(node).join("journal")).unwrap().map(|file| file.unwrap().path()).collect()
 }
 
-/// Restarts a node with one flipped bit in each of these messages.
+/// Stops a node, and flips one bit in its copy of each of the messages with these numbers.
 fn flip(cluster: &Cluster, node: u64, numbers: &[usize]) {
     let find = |number: &usize| {
         let text = format!("message-{number}-");
@@ -50,7 +50,7 @@ fn flipped_bits_on_every_node_are_repaired_and_reported() {
     let cluster = Cluster::start(3);
     fill(&cluster);
     let published = messages(&cluster, "ledger");
-    // Each of the messages 1 to 3 keeps one good copy.
+    // Each of the messages 1 to 3 is damaged on two nodes, and intact on the third.
     let nodes = [(1, [1, 2]), (2, [2, 3]), (3, [3, 1])].map(|(node, numbers)| {
         flip(&cluster, node, &numbers);
         let running = cluster.start_server(node, &["storage.scrub_interval_ms=1s"]);
@@ -102,7 +102,8 @@ fn a_node_with_an_outdated_data_directory_stops_until_it_is_accepted_or_replaced
         let checked = cluster.line(&format!("{check} --set {settings}")).ok().text();
         assert!(checked.contains(expected), "{checked}");
     }
-    // The finding holds without the nodes that know better.
+    // The node has recorded that its data is outdated, so it refuses to start even while the nodes that told it are
+    // down.
     cluster.line("dev kill all").ok();
     cluster.line(&server).fails(1, &["STORE_MISMATCH", "cluster.accept_older_data"]);
 

@@ -62,7 +62,7 @@ fn a_restore_that_resumes_with_a_newer_backup_run_brings_back_no_deleted_key() {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
     let home = source.user().home();
-    // The first file is too large to be written again with the second.
+    // The large values make the first run's file too large for the second run to merge it into its own file.
     shell(
         &source,
         home,
@@ -151,7 +151,8 @@ quorate stream append accounts bob b --expect none; quorate stream delete accoun
     assert_eq!(target.metric("quorate_topic_messages_imported_total{topic=\"accounts\"}"), 1, "it was never imported");
 }
 
-/// The first response of a watch, or its error.
+/// Starts a watch of the store `s` at these positions. Returns the positions in its first response, or its error. Each
+/// position is a topic id, an offset and a history number.
 fn watch(cluster: &Cluster, positions: &Value) -> Result<Value, String> {
     use quorate_proto::v1::key_value_service_client::KeyValueServiceClient;
     use quorate_proto::v1::{WatchPosition, WatchValuesRequest};
@@ -180,7 +181,7 @@ fn a_watch_that_resumes_on_a_restored_store_is_reset() {
     let before = watch(&cluster, &json!([])).unwrap();
     assert_eq!(watch(&cluster, &before).as_ref(), Ok(&before));
     run("quorate topic delete s; quorate restore b");
-    // A released SDK for Rust drops the history.
+    // A released SDK for Rust doesn't send the position's field `history` back.
     let without_history = json!([[before[0][0], before[0][1], 0]]);
     for _ in ["the gap is pending", "a record follows it"] {
         for positions in [&before, &without_history] {

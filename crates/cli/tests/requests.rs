@@ -15,7 +15,7 @@ use quorate_client::{Client, Reason, Reply, Request};
 fn reply_runs_a_command_for_each_request_until_it_is_interrupted() {
     let cluster = Cluster::start(1);
     cluster.run(&["request", "up", "hello"]).fails(1, &["no program answers", "quorate reply"]);
-    // Fails for "no", and sleeps for "slow".
+    // The script answers in upper case. It fails for the text "no", and sleeps for "slow".
     let script = "read -r text; test \"$text\" != no || { echo 'I will not' >&2; exit 3; }; \
         test \"$text\" != slow || { touch \"$HOME/begun$ATTRIBUTE_RUN\"; sleep 2; }; echo \"$text$ATTRIBUTE_END_MARK\" | tr a-z A-Z";
     let mut replying = cluster.user().command(&["reply", "up", "--exec", script]);
@@ -31,7 +31,7 @@ fn reply_runs_a_command_for_each_request_until_it_is_interrupted() {
     cluster.run(&["request", "up", "no"]).fails(1, &["I will not"]);
     cluster.run(&["request", "up", "slow", "--timeout", "300ms"]).fails(1, &["in time"]);
 
-    // Requests in flight are answered after Ctrl-C, which a terminal sends to the whole group.
+    // Requests in flight are still answered after Ctrl-C, which a terminal sends to the whole process group.
     std::thread::scope(|scope| {
         let slow = scope.spawn(|| cluster.run(&["request", "up", "slow", "-H", "run=2"]).ok().text());
         eventually("it has begun", || cluster.user().home().join("begun2").exists().then_some(()));
@@ -102,6 +102,7 @@ async fn a_replier_reconnects_when_its_node_dies() {
 async fn replies_are_gathered_from_the_repliers_of_all_nodes() {
     let cluster = Cluster::start(3);
     cluster.run(&["request", "quote", "tea", "--all"]).fails(1, &["no program answers"]);
+
     for (name, node) in [("a", 1), ("b", 1), ("c", 2), ("d", 3)] {
         let replier = Client::connect(&cluster.node(node).client).unwrap().replier("quote");
         let quote = move |request: Request| async move {
@@ -117,10 +118,12 @@ async fn replies_are_gathered_from_the_repliers_of_all_nodes() {
         tokio::spawn(async move { running.run(quote).await });
         replier.ready().await;
     }
+
     let all = cluster.run(&["request", "quote", "tea", "--all"]).ok().text();
     let mut all: Vec<&str> = all.lines().collect();
     all.sort();
     assert_eq!(all, ["a", "b", "c", "d"]);
+
     let client = cluster.client();
     for (data, wanted, seconds, expected) in [
         ("too large", None, 30, (0, 4, 0)),
@@ -131,6 +134,7 @@ async fn replies_are_gathered_from_the_repliers_of_all_nodes() {
         let got = client.request("quote", data).timeout(Duration::from_secs(seconds)).gather(wanted).await.unwrap();
         assert_eq!((got.replies.len(), got.errors.len(), got.unanswered), expected, "{data}: {:?}", got.errors);
     }
+
     cluster.run(&["request", "quote", "tea", "--replies", "5"]).fails(1, &["4 of 5 replies"]);
     let measured =
         cluster.run(&["bench", "request", "--duration", "300ms", "--warm-up", "0s", "-o", "json"]).ok().object();

@@ -1,4 +1,4 @@
-//! Backups, mirrors and salvage of topics whose logs were rewritten.
+//! Backups, mirrors and salvage of topics whose logs were rewritten by a compaction or an erasure.
 
 #![allow(clippy::unwrap_used)]
 

@@ -98,7 +98,7 @@ fn a_failed_message_is_a_dead_letter_or_shows_as_failed_also_after_a_failover() 
 #[test]
 fn a_route_waits_if_more_messages_fail_than_the_dead_letter_outbox_holds() {
     let cluster = cluster_with(1, &["in", "out", "odd"]);
-    // Twenty subscriptions share the outbox, which leaves 50 dead letters for the route.
+    // Twenty subscriptions share the partition's outbox, which leaves the route room for 50 dead letters.
     (1..20).for_each(|number| _ = cluster.line(&format!("subscription create idle{number} --topic in")).ok());
     (1..20).for_each(|number| _ = cluster.line(&format!("subscription seek idle{number} --to earliest")).ok());
     let lines: Vec<String> = (0..150).map(|number| format!("broken {number}")).chain(["true".to_owned()]).collect();
@@ -155,7 +155,7 @@ fn retention_counts_unread_messages_with_a_priority_or_a_delay_as_lost() {
     cluster.line("pub jobs a b c --delay 1h").ok();
     cluster.line("pub jobs d e --delay 1h --priority 5").ok();
     cluster.line("pub jobs now").ok();
-    // To reach this message, the subscription passes the others in the log.
+    // To deliver the message `now`, the subscription must read past the delayed messages in the log.
     assert!(cluster.line("sub workers --count 1").ok().text().contains("now"));
     cluster.line("topic update jobs --retention 1s").ok();
     let lost = eventually("retention removes the messages", || {

@@ -103,10 +103,12 @@ fn a_route_copies_each_message_once_and_in_key_order_while_leaders_are_killed() 
     }
     cluster.run(&["route", "create", "split", "--from", "source", "--to", "one", "--to", "two", "--by", "turns"]).ok();
     cluster.run(&["route", "create", "copy", "--from", "source", "--to", "copy"]).ok();
+
     let lines: Vec<_> = (0..COUNT).map(|number| format!("k{}:{number}\n", number % 50)).collect();
     let mut publish = cluster.user().command(&["pub", "source", "--file", "-", "--key-separator", ":"]);
     let mut publishing = publish.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     let mut input = publishing.stdin.take().unwrap();
+
     // Each fault comes right after one part of the input and before the next.
     let faults = [["dev", "kill", "leader"], ["dev", "restart", "all"]];
     for (part, lines) in lines.chunks(COUNT / 5).enumerate() {
@@ -117,6 +119,7 @@ fn a_route_copies_each_message_once_and_in_key_order_while_leaders_are_killed() 
     }
     drop(input);
     assert!(publishing.wait().unwrap().success());
+
     let numbers = |topic: &str| -> Vec<(String, usize)> {
         let number = |message: &Value| message["data"].as_str().unwrap().parse().unwrap();
         let messages = read(&cluster, topic);
@@ -128,6 +131,7 @@ fn a_route_copies_each_message_once_and_in_key_order_while_leaders_are_killed() 
         let before = last.insert(key.clone(), *number);
         assert!(before.is_none_or(|before| before < *number), "{number} of {key} comes after {before:?}");
     }
+
     let split = at_least("split messages", COUNT, || {
         let one = numbers("one");
         let two = numbers("two");
@@ -175,7 +179,7 @@ fn routes_split_messages_by_weight_or_consistently_by_key() {
         let both = || Some(topics.map(|topic| read(&cluster, topic))).filter(|[a, b]| a.len() + b.len() == 2_000);
         eventually("all messages are routed", both)
     };
-    // 200 are expected, with a standard deviation of 13.
+    // The topic `few` should get 200 of the messages, with a standard deviation of 13.
     let few = arrived(["most", "few"])[1].len();
     assert!((100..300).contains(&few), "{few}");
     let [left, right] =

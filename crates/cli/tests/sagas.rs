@@ -27,8 +27,8 @@ struct World {
 }
 
 impl World {
-    /// Starts the services on a separate runtime, which the test can kill while they work.
-    /// With `is_direct`, they append the states themselves, like the workers of earlier releases.
+    /// Starts a worker for all steps on a separate runtime, which the test can kill while it works. With `is_direct`,
+    /// the worker appends the sagas' states itself, like the workers of earlier releases.
     fn worker(self: &Arc<Self>, cluster: &Cluster, is_direct: bool) -> Runtime {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let world = Arc::clone(self);
@@ -37,6 +37,7 @@ impl World {
             if is_direct {
                 bus.avoid_saga_service();
             }
+
             let reserving = Arc::clone(&world);
             let releasing = Arc::clone(&world);
             let charging = Arc::clone(&world);
@@ -54,6 +55,7 @@ impl World {
                 async { Ok::<_, String>(()) }
             })
             .unwrap();
+
             bus.register_action_handler("charge", move |order: u64, _| {
                 charging.charged.lock().insert(order);
                 async move { if order.is_multiple_of(5) { Err("no money") } else { Ok(()) } }
@@ -69,6 +71,7 @@ impl World {
                 async move { call.result::<String>("reserve").map(|shelf| format!("from {shelf}")) }
             })
             .unwrap();
+
             bus.start().await.unwrap();
         });
         runtime
@@ -134,7 +137,6 @@ fn sagas_finish_while_workers_and_leaders_are_killed() {
         assert_eq!(*done.lock(), paid, "nothing stays done of what was undone");
     }
 
-    // Each state has one successor.
     runtime.block_on(async {
         let events = cluster.client().messages().list(&MessageQuery::of("shop.sagas"), usize::MAX).await.unwrap();
         let mut steps: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -148,7 +150,7 @@ fn sagas_finish_while_workers_and_leaders_are_killed() {
         }
         assert_eq!(steps.len() as u64, ORDERS);
         for (saga, mut steps) in steps {
-            // A step is repeated if a worker has returned it untouched.
+            // A step appears twice if a worker has returned it without running it.
             steps.dedup();
             let number: u64 = saga["order-".len()..].parse().unwrap();
             let expected: &[&str] = if paid.contains(&number) {
@@ -271,7 +273,7 @@ async fn services_exchange_requests_events_and_tasks() {
     cluster.run(&["topic", "delete", "shop.events"]).ok();
     while !["users ben", "mails ben"].iter().all(|event| seen.lock().iter().any(|it| it == event)) {
         assert!(begun.elapsed() < Duration::from_secs(40), "{seen:?}");
-        // Fails until a handler has created the topic again.
+        // Publishing fails until a handler has created the topic again.
         let _ = users.publish_event("registered", "ben").await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

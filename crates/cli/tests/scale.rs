@@ -48,7 +48,7 @@ async fn a_client_learns_each_topic_when_it_first_uses_it(admin: &Client, client
     assert_ne!(recreated.await.unwrap().topics["unused"].id, view.topics["unused"].id);
 }
 
-/// The topic has more partitions than the publisher has batches in flight.
+/// The topic has more partitions than the publisher may have batches in flight, so the publisher holds messages back.
 async fn held_back_messages_stay_in_order(admin: &Client) {
     const MESSAGES: u32 = 3000;
     create(admin, "wide", 300).await;

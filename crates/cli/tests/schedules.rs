@@ -9,7 +9,7 @@ use crate::http::curl;
 use crate::support::{Cluster, at_least, data, eventually};
 use crate::teams::Teams;
 
-/// The planned times in a topic, as seconds.
+/// The planned times of the messages that a schedule has published to a topic, in Unix seconds.
 fn planned(cluster: &Cluster, topic: &str) -> Vec<i64> {
     let messages = cluster.line(&format!("read {topic} --from earliest --exit -o json")).ok().objects();
     let time = |it: &Value| it["attributes"]["quorate.planned_time"].as_str().unwrap().parse::<jiff::Timestamp>();

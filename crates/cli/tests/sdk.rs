@@ -57,7 +57,7 @@ async fn queue(client: &Client, name: &str, ack_deadline: Duration) {
         retry_policy: Some(RetryPolicy::Immediate),
         ..SubscriptionSpec::named(name, name)
     };
-    // Creating them is idempotent.
+    // `create_if_missing` can be repeated.
     for _ in 0..2 {
         client.topics().create_if_missing(topic.clone()).await.unwrap();
         client.subscriptions().create_if_missing(spec.clone()).await.unwrap();
@@ -199,7 +199,7 @@ async fn a_paused_subscriber_leaves_messages_to_others(client: &Client) {
 async fn a_lease_is_extended_for_one_message(client: &Client) {
     queue(client, "leased", Duration::from_secs(1)).await;
     publish(client, "leased", 0..2).await;
-    // Nothing is extended in the background.
+    // The SDK must not extend any lease in the background.
     let mut subscriber = client.subscriber("leased").extend_for(Duration::ZERO).build().await.unwrap();
     let kept = next(&mut subscriber).await;
     let lost = next(&mut subscriber).await;
@@ -252,6 +252,7 @@ async fn messages_of_a_key_are_handled_in_order(client: &Client) {
         ended = subscriber.run(3, handler) => panic!("{ended:?}"),
         watched = timeout(TIMEOUT, watch) => watched.expect("every message is handled"),
     }
+
     for (at, key) in keys.into_iter().enumerate() {
         let numbers = (0..30).map(|nth| u32::try_from(4 * nth + at).unwrap());
         let expected = numbers.flat_map(|number| {
@@ -261,7 +262,7 @@ async fn messages_of_a_key_are_handled_in_order(client: &Client) {
         assert_eq!(by_key[key.as_bytes()], expected.collect::<Vec<_>>(), "key {key}");
     }
 
-    // Publish both before the next subscriber connects, so that it gets them together.
+    // Close the subscriber first, so that the next one gets both new messages together.
     subscriber.close(TIMEOUT).await;
     let messages = ["1", "2"].map(|data| Message::new(data).ordering_key("a"));
     assert!(publisher.publish_all(messages).await.iter().all(Result::is_ok));
@@ -287,7 +288,8 @@ fn a_few_messages_reach_several_partitions(cluster: &Cluster) {
     assert_eq!((read.len(), partitions.len()), (4, 4), "{read:?}");
 }
 
-/// The limit is generous, because processes start slowly on a busy machine. The client's own tests check the exact one.
+/// The time limit is generous, because processes start slowly on a busy machine. The SDK's own tests check the exact
+/// limit.
 #[test]
 fn an_unreachable_cluster_is_reported_quickly() {
     // A bound port without a listener refuses connections, and no other process can take it.

@@ -26,7 +26,7 @@ fn a_push_url_is_shown_and_exported_whole_only_for_those_who_may_change_it() {
         assert_eq!(copy.line("subscription get a.hook -o json").ok().text().contains("t0ps3cret"), key == "admin");
     }
 
-    // A mirror whose key loses the permission leaves the copy its secret.
+    // If the mirror's key may no longer see the secret, the copy keeps the secret that it already has.
     let standby = Cluster::start(1);
     for key in ["admin", "b.lead"] {
         standby.line(&format!("context set source {} --key-file {}", teams.0.servers()[0], teams.file(key))).ok();

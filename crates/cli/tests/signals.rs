@@ -55,7 +55,7 @@ fn a_node_and_a_gateway_survive_sighup_and_log_the_signal_that_stops_them() {
 #[test]
 fn a_foreground_cluster_stops_its_nodes_on_sighup_and_a_subscriber_dies_of_it() {
     let user = User::new();
-    // The tests themselves may run under `nohup`.
+    // Reset the handling of SIGHUP, because the tests themselves may run under `nohup`, which ignores it.
     let start = |arguments: &[&str], log: &str| {
         let quorate = user.command(arguments);
         let mut command = std::process::Command::new("env");

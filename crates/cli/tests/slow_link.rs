@@ -17,7 +17,7 @@ const PIECE_BYTES: usize = 10_000;
 /// Starts a proxy to a node that throttles what clients send. Returns its address and a connection counter.
 fn slow_link(node: String) -> (String, Arc<AtomicUsize>) {
     let socket = TcpSocket::new_v4().unwrap();
-    // Otherwise the kernel would buffer the whole message.
+    // Keep the receive buffer small. Otherwise the kernel would take the whole message at once.
     socket.set_recv_buffer_size(16 << 10).unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(16).unwrap();

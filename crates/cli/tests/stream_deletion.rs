@@ -1,4 +1,4 @@
-//! Deleting an event stream: what goes, and what happens to its version.
+//! Deleting an event stream removes its events and snapshots, and keeps its version.
 
 #![allow(clippy::unwrap_used)]
 
@@ -26,7 +26,8 @@ fn a_deleted_stream_loses_its_events_and_snapshots_and_keeps_its_version() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _entered = runtime.enter();
     cluster.line("topic create accounts --keyed --partitions 1").ok();
-    // Two interleaved streams, each with more ranges than one command deletes.
+    // The events of two streams alternate. So each stream has more separate ranges of offsets than one Raft command
+    // deletes.
     let lines = "a:1\nb:2\n".repeat(1_200);
     cluster.user().run_with_input(&["pub", "accounts", "--key-separator", ":"], lines.as_bytes()).ok();
     let accounts = cluster.client().streams("accounts");

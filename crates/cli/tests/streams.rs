@@ -51,7 +51,7 @@ curl -sf NODE/v1/topics/accounts/streams/a-18 -d '{"expected_version": "none", "
     let version = run("stream version accounts a-17").ok().text().trim().to_owned();
     run("stream append accounts a-17 x --expect none").fails(1, &[&format!("at version {version}, not none")]);
     run("stream append accounts a-17 x --expect 3").fails(2, &["is no version"]);
-    // Keys of the same partition, and of others.
+    // The version of one stream is refused for other keys, whether they are in the same partition or not.
     for key in 0..6 {
         run(&format!("stream read accounts {key} --after {version}")).fails(1, &["never had version"]);
     }
@@ -69,7 +69,7 @@ async fn a_plain_publish_to_an_event_stream_makes_an_append_at_the_old_version_f
     let client = cluster.client();
     client.topics().create_keyed(TopicSpec::named("sums")).await.unwrap();
     let sums = client.streams("sums");
-    // First for an empty stream, then for one with events.
+    // The first round begins with an empty stream, and the second with a stream that has events.
     for _ in 0..2 {
         let (_, read) = sums.last("a").await.unwrap();
         cluster.run(&["pub", "sums", "1", "--key", "a"]).ok();
@@ -105,7 +105,7 @@ async fn event_streams_accept_one_of_concurrent_appends_and_survive_a_full_resta
     client.messages().delete(&[version.to_string()]).await.unwrap();
     assert_eq!(sums.last("a").await.unwrap(), (None, version));
     assert_eq!(sums.load("a").await.unwrap(), (Sum((0..2_700).sum()), version));
-    // A wrong sum shows that the snapshot is used.
+    // The snapshot has a wrong sum on purpose, so that the result shows whether it is used.
     sums.snapshot("a", version, &Sum(1_000)).await.unwrap();
     version = sums.append("a", version, numbers([5])).await.unwrap();
     assert_eq!(sums.load("a").await.unwrap(), (Sum(1_005), version));
@@ -153,6 +153,7 @@ async fn a_failing_event_blocks_only_its_own_stream_until_the_projection_resumes
     for (key, events) in [("a", 1..4), ("b", 11..14)] {
         client.streams("sums").append(key, Version::NONE, numbers(events)).await.unwrap();
     }
+
     let seen = Arc::new(Mutex::new(Vec::new()));
     let is_broken = Arc::new(AtomicBool::new(true));
     let run = async |name: &str, expected: &[u64]| {
@@ -173,12 +174,14 @@ async fn a_failing_event_blocks_only_its_own_stream_until_the_projection_resumes
         seen.sort_by_key(|number| number / 10);
         assert_eq!(seen, expected, "{name}");
     };
+
     run("first", &[1, 11, 12, 13]).await;
     is_broken.store(false, Ordering::Relaxed);
     run("second", &[1, 2, 3, 11, 12, 13]).await;
     run("first", &[2, 3]).await;
     client.projection("first", "sums").replay().await.unwrap();
     run("first", &[1, 2, 3, 11, 12, 13]).await;
+
     cluster.run(&["subscription", "create", "plain", "--topic", "sums"]).ok();
     assert!(client.projection("plain", "sums").replay().await.unwrap_err().message().contains("isn't an ordered"));
 }

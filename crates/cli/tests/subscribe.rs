@@ -52,7 +52,7 @@ fn first_line(sub: &mut Child) -> String {
 #[test]
 fn sub_neither_acks_nor_counts_attempts_for_messages_unread_from_its_stdout() {
     let cluster = prepare();
-    // As `quorate sub work | head -1` does.
+    // Read one line and close the pipe, as `quorate sub work | head -1` does.
     let mut sub = worker(&cluster);
     first_line(&mut sub);
     sub.wait().unwrap();
@@ -71,7 +71,7 @@ fn sub_neither_acks_nor_counts_attempts_for_messages_unread_from_its_stdout() {
     let dead = cluster.run(&["read", "dead", "--exit", "-o", "json"]).ok().objects().len();
     assert!(dead <= 2, "{dead} dead letters, and the workers had two jobs at a time");
 
-    // A worker whose output is blocked is stopped, and returns what it didn't print.
+    // A worker whose output is blocked stops on SIGTERM, and returns the jobs that it didn't print.
     let acknowledged = number(&cluster, "acknowledged_total");
     let sub = worker(&cluster);
     eventually("it has jobs", || (number(&cluster, "in_flight_messages") > 0).then_some(()));
@@ -91,7 +91,7 @@ fn sub_neither_acks_nor_counts_attempts_for_messages_unread_from_its_stdout() {
 #[test]
 fn sub_does_not_nack_messages_unread_from_its_stdout() {
     let cluster = prepare();
-    // As `quorate sub work --nack "no time" | head -1` does.
+    // Read one line and close the pipe, as `quorate sub work --nack "no time" | head -1` does.
     let returning = ["sub", "work", "--nack", "no time", "-o", "raw"];
     let mut sub = cluster.user().command(&returning).stderr(Stdio::null()).spawn().unwrap();
     first_line(&mut sub);

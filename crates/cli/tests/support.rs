@@ -54,7 +54,7 @@ pub(crate) struct Node {
     pub(crate) log: PathBuf,
 }
 
-/// A process that is killed when this value is dropped, unless it has ended.
+/// A child process that is killed when this value is dropped, unless it has exited.
 pub(crate) struct Running(pub(crate) Child);
 
 impl Drop for Running {
@@ -75,7 +75,7 @@ impl User {
         self.home.path().join("current")
     }
 
-    /// Prepares a `quorate` command. It runs in a directory that must stay empty.
+    /// Prepares a `quorate` command. It runs in a directory that must stay empty: dropping the user checks that.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
         command.current_dir(self.current_directory());
@@ -101,7 +101,8 @@ impl User {
         finish(child, arguments)
     }
 
-    /// Starts a process that stops the cluster if the test is killed, such as by Ctrl-C. Its input closes then.
+    /// Starts a process that stops the cluster if the test is killed, such as by Ctrl-C. The process notices that
+    /// because its standard input closes.
     fn watchdog(&self) -> Running {
         let mut shell = self.shell();
         shell.args(["-c", r#"read -r _; exec "$0" dev stop"#, env!("CARGO_BIN_EXE_quorate")]).process_group(0);
@@ -231,7 +232,8 @@ impl Cluster {
         node
     }
 
-    /// Restarts a node with changes to its configuration file, each a section, a key and a text or nothing.
+    /// Restarts a node with changes to its configuration file. Each change is a section, a key, and the key's new
+    /// value. `None` removes the key.
     pub(crate) fn reconfigure(&self, id: u64, changes: &[(&str, &str, Option<&str>)]) {
         let file = &self.node(id).config;
         let mut config: toml::Table = fs::read_to_string(file).expect("its file").parse().expect("TOML");
@@ -252,7 +254,7 @@ impl Cluster {
         config["node"]["data_dir"].as_str().expect("a path").into()
     }
 
-    /// The sum of a series over the nodes that answer.
+    /// The sum of a metric's series over the nodes that answer.
     pub(crate) fn metric(&self, series: &str) -> u64 {
         let of = |node: &Node| {
             let page = Command::new("curl")
@@ -280,7 +282,7 @@ impl Cluster {
         self.nodes.iter().find(|node| node.id == id).expect("a node of the cluster")
     }
 
-    /// The process of a node, if it has one.
+    /// The process id of a node, if the node is running.
     pub(crate) fn pid(&self, id: u64) -> Option<Pid> {
         let rows = self.run(&["dev", "status", "-o", "json"]).ok().objects();
         let row = rows.into_iter().find(|row| row["node_id"] == id).expect("the node is listed");
@@ -371,13 +373,14 @@ pub(crate) fn blocks(page: &str, language: &str) -> Vec<String> {
     after.map(|rest| rest.split("```").next().unwrap_or_default().to_owned()).collect()
 }
 
-/// The output of commands that must succeed; see [`typed`].
+/// Runs shell commands like [`typed`], asserts that they succeed, and returns their standard output.
 #[track_caller]
 pub(crate) fn shell(cluster: &Cluster, directory: &Path, commands: &str) -> String {
     typed(cluster, directory, commands).ok().text()
 }
 
-/// Runs shell commands in the cluster's context and in `directory`, which comes first in `PATH`.
+/// Runs commands with `sh -e` in `directory`, as the cluster's user would type them. `PATH` begins with `directory`,
+/// followed by the directory of the `quorate` program under test.
 pub(crate) fn typed(cluster: &Cluster, directory: &Path, commands: &str) -> CommandOutput {
     let quorate = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().expect("its directory");
     let others = std::env::var("PATH").expect("a search path");

@@ -1,4 +1,5 @@
-//! Schedules and pushes in a planned switch to a mirror, and in a copy that starts beside its original.
+//! Schedules and push subscriptions act on the outside world. These tests check that they don't act twice: in a planned
+//! switch to a mirror, and when a copy starts while its original still runs.
 
 #![allow(clippy::unwrap_used)]
 
@@ -99,7 +100,7 @@ fn a_planned_switch_to_a_mirror_neither_repeats_nor_loses_an_occurrence_of_a_sch
     assert!(notes.contains("subscription hook is paused") && notes.contains("forward is paused"), "{notes}");
     drop(mirror);
 
-    // An operator may be slow, so that both clusters publish the same occurrence.
+    // The operator is slow to pause the old schedule, so both clusters publish the same occurrence.
     let promoted_count = planned(&old, "ticks").len();
     at_least("occurrences at the source", promoted_count + 1, || planned(&old, "ticks"));
     old.line("schedule pause billing").ok();

@@ -108,7 +108,8 @@ fn teams_are_isolated_in_transaction_ids_source_attributes_keys_and_quotas() {
     }
     assert_eq!(teams.messages("b.shared"), "a.lead\nb.lead\n");
 
-    // A redrive follows a source topic only if the publisher could have published there.
+    // A redrive returns a message to the topic in its attribute `quorate.source_topic` only if the message's publisher
+    // could have published there itself.
     teams.by("a.lead", "pub a.dead own --attribute quorate.source_topic=a.own").ok();
     teams.by("a.lead", "pub a.dead forged --attribute quorate.source_topic=b.orders").ok();
     teams.by("admin", "dlq redrive a.dead").fails(1, &["has no original topic"]);

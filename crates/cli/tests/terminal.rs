@@ -99,6 +99,7 @@ fn a_command_at_a_terminal_asks_before_it_removes_unread_messages_and_a_script_d
     // `set -m` gives each command a process group, as an interactive shell does.
     let answer =
         |answer: &str, line: &str| run(&format!("echo {answer} | script --quiet --command '{line}' /dev/null"));
+
     run("quorate topic create jobs; quorate subscription create workers --topic jobs; quorate pub jobs x --count 100
 quorate sub workers --count 10; quorate group seek reports --topic jobs --to 50
 printf '[[topic]]\\nname = \"jobs\"' > file");
@@ -114,17 +115,19 @@ printf '[[topic]]\\nname = \"jobs\"' > file");
         let shown = answer("n", &format!("set -m; quorate {line}; true"));
         assert!(shown.contains(&format!("  {unread}")) && shown.contains("nothing was changed"), "{line}: {shown}");
     }
+
     run("quorate topic create later; quorate subscription create later --topic later
 quorate pub later x --delay 3d");
     assert!(
         answer("n", "set -m; quorate topic update later --retention 1d; true").contains("up to 1 scheduled message")
     );
+
     for (typed, line, done) in [
         ("n", "set -m; quorate topic update jobs --retention 1d; true", "7d -> 1d"),
         ("n", "set -m; quorate message purge jobs --before 10; true", "10 messages of topic jobs deleted"),
         ("y", "set -m; quorate message purge jobs --before 20; true", "10 messages of topic jobs deleted"),
         ("n", "set -m; quorate message purge jobs --before 30 --yes; true", "10 messages of topic jobs deleted"),
-        // As `ssh -t` runs it.
+        // Here the command replaces the shell, as it does under `ssh -t`.
         ("n", "exec quorate message purge jobs --before 40", "10 messages of topic jobs deleted"),
         ("n", "quorate topic delete jobs; echo end of the script", "topic jobs deleted"),
     ] {

@@ -91,7 +91,8 @@ fn backups_and_salvage_carry_an_encrypted_tier_without_its_aborted_records() {
         kafka.end(transaction, commits).unwrap();
     }
     wait_until_moved(&source, "log", 3);
-    // The erasure uses the new key without a restart, so the old one can go.
+    // The erasure rewrites the tier's objects with the new key, without a restart. After that, the old key can be
+    // removed.
     run(&format!("quorate master-key rotate {}.key; quorate cluster erase --wait", store.display()));
     let keys = fs::read_to_string(store.with_extension("key")).unwrap();
     fs::write(store.with_extension("key"), keys.lines().find(|it| !it.is_empty() && !it.starts_with('#')).unwrap())

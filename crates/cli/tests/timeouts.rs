@@ -1,4 +1,5 @@
-//! `--timeout` ends a reader and a subscriber that have no leader, and a limit that shortens it is reported.
+//! `--timeout` ends a reader and a subscriber whose partition has no leader. A command says so if it has to shorten the
+//! timeout to a limit.
 
 #![allow(clippy::unwrap_used)]
 

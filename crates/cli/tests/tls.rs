@@ -11,7 +11,7 @@ use crate::support::{Cluster, User, eventually, shell};
 use quorate_client::{Client, Message, TlsSettings};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
 
-/// A certificate authority, and the files of a node with a certificate of it.
+/// A certificate authority that signs the certificates of nodes and clients.
 struct Authority {
     issuer: Issuer<'static, KeyPair>,
     /// The file that clients trust.
@@ -24,7 +24,7 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
         let file = directory.join(format!("{name}.pem"));
-        // As editors on Windows save it.
+        // Write the file with a byte order mark and CRLF, as editors on Windows save it.
         let pem = params.self_signed(&key).unwrap().pem().replace('\n', "\r\n");
         fs::write(&file, format!("\u{feff}{pem}")).unwrap();
         Authority { issuer: Issuer::new(params, key), file }
@@ -57,7 +57,7 @@ fn clients_connect_with_tls_or_without_and_certificates_are_replaced_under_load(
     fs::write(&node.config, config).unwrap();
     cluster.run(&["dev", "restart", "1"]).ok();
 
-    // Plain connections go on, and TLS is on the same port.
+    // Plain connections still work, and the same port accepts TLS.
     cluster.run(&["topic", "create", "letters"]).ok();
     let secure = |authority: &Authority, arguments: &[&str]| {
         let options = ["--server", &node.client, "--ca-file", authority.file.to_str().unwrap()];
@@ -67,7 +67,8 @@ fn clients_connect_with_tls_or_without_and_certificates_are_replaced_under_load(
     assert_eq!(cluster.run(&["read", "letters", "--exit", "-o", "raw"]).ok().text(), "sealed\n");
 
     for version in ["1.2", "1.3"] {
-        // Unverified: OpenSSL takes these certificates for self-signed, because all of them have the same subject.
+        // curl doesn't verify the certificate (`-k`). OpenSSL would take it for self-signed, because all certificates
+        // of this test have the same subject.
         let curl = format!("curl -sfk --tlsv{version} --tls-max {version} https://{}/v1/topics", node.client);
         assert!(shell(&cluster, directory.path(), &curl).contains("letters"), "TLS {version}");
     }

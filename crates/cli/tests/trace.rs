@@ -30,7 +30,8 @@ fn every_node_reports_the_full_trace_after_a_failover() {
     cluster.run(&["route", "create", "copy", "--from", "orders", "--to", "copies"]).ok();
     let leader = cluster.leader("orders", 0);
     let address = &cluster.node(leader % 4 + 1).client;
-    // A delivery time in the past makes the message scheduled, outside the log's order.
+    // A delivery time makes this a scheduled message, which is delivered outside the log's order. The time is in the
+    // past, so it is due at once.
     let sent = post(address, "topics/orders:send?priority=3&deliver_at=2020-01-01T00:00:00Z", &json!(7));
     let id = sent["message_id"].as_str().unwrap();
     let trace = || cluster.run(&["trace", id, "--search", "10s", "-o", "json"]).ok().object();
@@ -81,7 +82,7 @@ fn every_node_reports_the_full_trace_after_a_failover() {
     cluster.run(&["trace", "no id"]).fails(1, &["message_id"]);
 }
 
-/// The kinds and topics of a message's copies, and of theirs in brackets.
+/// Describes a message's copies by kind, topic and offset. The copies of each copy follow it in brackets.
 fn copies(trace: &Value) -> String {
     let all = trace["subscriptions"].as_array().into_iter().flatten().flat_map(|it| it["copies"].as_array().unwrap());
     let mut described: Vec<String> = all
@@ -105,7 +106,7 @@ fn the_trace_follows_routes_transactions_and_dead_letters() {
     cluster.line("topic create spread --partitions 4").ok();
     cluster.line("subscription create billing --topic copies").ok();
     cluster.line("subscription create mail --topic bills --dead-letter-topic dead --max-attempts 1").ok();
-    // Equal messages, which share the log entries of every step.
+    // The messages are equal, and share their log entries at every step, so the trace must tell them apart by position.
     cluster.line("pub orders same --count 8").ok();
     cluster.line("route create copy --from orders --to copies --start earliest").ok();
     runtime.block_on(async {
@@ -139,7 +140,7 @@ fn the_trace_follows_routes_transactions_and_dead_letters() {
     let text = cluster.line(&format!("trace {id} --search 10s")).ok().text();
     assert!(text.contains("\n          dead letter to dead/0: message "), "{text}");
 
-    // A route that changes messages and spreads them over partitions.
+    // The trace also finds the copy that a route has changed and sent to another partition.
     cluster.line("pub dead a b c d e f").ok();
     cluster.line("route create spread --from dead --to spread --key string(offset) --start earliest").ok();
     let spread = eventually("all are routed", || Some(read("spread")).filter(|all| all.len() == 14));

@@ -129,7 +129,7 @@ fn a_half_message_is_published_or_discarded_and_never_both() {
     assert_eq!((numbers(&cluster, "a"), numbers(&cluster, "b")), (vec![1, 3], vec![1, 3]));
 }
 
-/// There are more ids than a checkpoint keeps, so most are found in storage.
+/// The test uses more deduplication ids than a checkpoint keeps, so most of them must be looked up in storage.
 #[test]
 fn deduplication_ids_survive_a_failover_and_a_restart() {
     let cluster = Cluster::start(3);
@@ -151,7 +151,7 @@ fn deduplication_ids_survive_a_failover_and_a_restart() {
     commit();
     assert!(numbers(&cluster, "a") == Vec::from_iter(0..=6_001), "each number once");
 
-    // The id chooses the same partition in the SDK and at every node.
+    // The SDK and every node choose the same partition for a deduplication id, so the repetitions are recognised.
     run("topic create b --partitions 5", "").ok();
     run("pub b 7 --id seven", "").ok();
     for node in &cluster.nodes {

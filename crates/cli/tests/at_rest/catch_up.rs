@@ -15,7 +15,8 @@ fn an_encrypted_node_installs_a_snapshot_without_storing_plaintext() {
     without_plaintext(install_snapshot);
 }
 
-/// Has its own cluster: after retention, a node may seal a journal file between the large messages.
+/// This test needs its own cluster. After the retention of the test above, a node may seal a journal file between the
+/// large messages, which must all be in one file.
 #[test]
 fn an_encrypted_node_repairs_entries_without_storing_plaintext() {
     without_plaintext(repair_entries);
@@ -27,7 +28,8 @@ fn without_plaintext(work: fn(&Cluster)) {
     assert_eq!([1, 2, 3].map(|node| reveals(&cluster.data_dir(node))), [false; 3]);
 }
 
-/// The preferred leader misses entries that retention removes. It then leads the partition again.
+/// Kills the partition's preferred leader while retention removes entries, so that the node needs a snapshot. Then
+/// checks the data that it serves as the leader.
 fn install_snapshot(cluster: &Cluster) {
     let run = |commands: &str| shell(cluster, cluster.user().home(), commands);
     run("quorate topic create accounts --keyed --partitions 1 --retention-messages 3
@@ -45,7 +47,7 @@ fn install_snapshot(cluster: &Cluster) {
     let log = || fs::read_to_string(&cluster.node(node).log).unwrap();
     eventually("the node installs a snapshot", || log().contains("the leader's snapshot").then_some(()));
 
-    // The node reads the snapshot from its disk.
+    // After a second restart, the node has only what it wrote to its disk.
     restart();
     eventually("the node leads", || (cluster.leader("accounts", 0) == node).then_some(()));
     assert!(cluster.line("stream read accounts classified-key").ok().text().contains("classified-event"));
@@ -53,7 +55,8 @@ fn install_snapshot(cluster: &Cluster) {
     run("for node in 1 2 3; do quorate dev kill $node; done");
 }
 
-/// Node 1 has a flipped bit in a sealed journal file, and node 2 loses that file. Stops all nodes.
+/// Flips a bit in a sealed journal file of node 1, deletes that file on node 2, and checks that both nodes repair their
+/// entries. All nodes are stopped at the end.
 fn repair_entries(cluster: &Cluster) {
     let run = |commands: &str| shell(cluster, cluster.user().home(), commands);
     cluster.line("topic create ledger --partitions 1").ok();
@@ -61,6 +64,7 @@ fn repair_entries(cluster: &Cluster) {
         cluster.line(&format!("pub ledger classified-{number}-{} --compression none", "x".repeat(LARGE_BYTES))).ok();
     }
     let published = messages(cluster, "ledger");
+
     let nodes = [(1, 1), (2, 1 + LARGE)].map(|(node, repaired)| {
         // Ciphertext has hardly any zeros, unlike the unused rest of a file.
         let content = |bytes: &[u8]| bytes.iter().filter(|byte| **byte != 0).count();
@@ -70,6 +74,7 @@ fn repair_entries(cluster: &Cluster) {
             files.find(|(bytes, _)| content(bytes) > LARGE * LARGE_BYTES * 99 / 100)
         };
         eventually("the node has all large messages", find);
+
         // The restart seals the journal file.
         run(&format!("quorate dev restart {node}; quorate dev kill {node}"));
         let (mut bytes, path) = find().unwrap();
@@ -82,12 +87,14 @@ fn repair_entries(cluster: &Cluster) {
         } else {
             fs::remove_file(path).unwrap();
         }
+
         let running = cluster.start_server(node, &["storage.scrub_interval_ms=1s"]);
         cluster.wait_healthy();
         let is_repaired = || cluster.metric("quorate_repaired_entries_total") == repaired as u64;
         eventually("the entries are repaired", || is_repaired().then_some(()));
         running
     });
+
     assert_eq!(cluster.metric("quorate_replica_damage_total"), 0, "no replica was rebuilt");
     cluster.line("dev kill 3").ok();
     assert_eq!(messages(cluster, "ledger"), published);

@@ -36,7 +36,7 @@ quorate backup prune whole --keep 0s; quorate backup verify whole",
     assert!(!restored.err.contains("certificate authority"), "{}", restored.err);
     serves_old_clients(&open);
 
-    // This cluster has an authority of its own.
+    // A cluster that has its own authority takes the restored one through a rotation.
     observed.line("access mode observed").ok();
     eventually("it has an authority", || observed.line("access ca").text().find("BEGIN"));
     typed(&observed, directory, "quorate backup create x --with-access --with-ca").fails(1, &["PERMISSION_DENIED"]);

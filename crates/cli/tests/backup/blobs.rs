@@ -7,7 +7,7 @@ use crate::blobs::{files, random_file, store};
 use crate::disasters::wait_for_sync;
 use crate::support::{Cluster, CommandOutput, eventually, shell, typed};
 
-/// Three parts.
+/// The size of a blob that the store keeps in three parts.
 const BYTES: usize = (8 << 20) + 5;
 
 /// Downloads the blob of a topic's first message.
@@ -113,7 +113,8 @@ fn a_restore_takes_blobs_that_its_backup_lacks_from_the_blob_store_or_reports_th
     originals.iter().filter(|it| it.to_string_lossy().contains("/files/")).for_each(|it| fs::remove_file(it).unwrap());
     assert_eq!(download(&sharing, "scans").ok().text(), "scan\n");
 
-    // A blob that the cluster doesn't have fails no backup: publishers can make its attributes up.
+    // A blob that the cluster doesn't have is only a warning for a backup, because any publisher can invent the
+    // attributes that refer to a blob.
     let backup = typed(&other, home, "quorate backup create lost -o json").ok();
     assert!(backup.object()["missing_blobs"][0]["was_lost"] == true && backup.err.contains("warning: scans/0 lacks"));
 

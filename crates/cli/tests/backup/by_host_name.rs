@@ -30,6 +30,7 @@ pub(super) fn decoded(text: &str) -> String {
 async fn serve(State(objects): State<Objects>, method: Method, uri: Uri, headers: HeaderMap, body: Bytes) -> Response {
     let refusal = |status: StatusCode, code| (status, format!("<Error><Code>{code}</Code></Error>")).into_response();
     let host = headers["host"].to_str().unwrap();
+
     // Unlike OSS, MinIO answers a request without a bucket with its list of buckets.
     if host == "minio.invalid" {
         return "<ListAllMyBucketsResult><Buckets></Buckets></ListAllMyBucketsResult>".into_response();
@@ -39,10 +40,12 @@ async fn serve(State(objects): State<Objects>, method: Method, uri: Uri, headers
     let Some(bucket @ ("backups" | "history")) = host.strip_suffix(".oss.invalid") else {
         return refusal(StatusCode::FORBIDDEN, "SecondLevelDomainForbidden");
     };
+
     let mut objects = objects.lock();
     let name = format!("{bucket}{}", decoded(uri.path()));
     let tags = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
     let prefix = uri.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("prefix="));
+
     match (method, prefix) {
         (Method::PUT, _) if headers.contains_key("if-none-match") || headers.contains_key("if-match") => {
             refusal(StatusCode::NOT_IMPLEMENTED, "NotImplemented")
@@ -79,7 +82,7 @@ async fn serve(State(objects): State<Objects>, method: Method, uri: Uri, headers
 
 struct Store {
     objects: Objects,
-    /// The manual's variables for such a store.
+    /// The environment variables that the manual gives for a store that is addressed by host name.
     variables: Vec<(&'static str, String)>,
     _runtime: Runtime,
 }

@@ -1,4 +1,4 @@
-//! A copy behaves like its original, or the command reports the difference.
+//! A restored or mirrored topic behaves like its original, or the command reports the difference.
 
 use std::fs;
 use std::io::Write;
@@ -42,7 +42,8 @@ quorate pub orders e -k ada; quorate backup create b; quorate topic delete order
     assert!(consume(&cluster, "billing", 3).iter().eq(["a", "b", "new"]));
     assert_eq!(run("quorate stream read orders ada -o json").text().matches("\"ada\"").count(), 3);
 
-    // The skipped offsets stay empty in a copy of the copy, also when its deletions are ignored.
+    // The skipped offsets stay empty in a restore of the restored topic, even with `--until`, which ignores later
+    // deletions.
     let time = jiff::Timestamp::now();
     run(&format!("quorate backup create c; quorate restore c --topic orders --as again --until {time:.3}"));
     assert_eq!(offsets(&cluster, "again"), [0, 1, 25_005]);
@@ -72,7 +73,7 @@ quorate subscription create billing --topic orders; quorate pub orders a b; quor
     let recorded = status(&second, " --promoted", "orders").unwrap();
     assert_eq!((&recorded["end_offsets"], &recorded["synced_ms"]), (&json!([2]), &promoted.objects()[0]["synced_ms"]));
 
-    // A mirror that outlives the promotion, in either direction.
+    // A mirror that runs after the promotion, in either direction, logs why it can't copy, and deletes nothing.
     for (target, source, text) in [(&second, &first, "obsolete"), (&first, &second, "another history")] {
         let _running = target.background(&mirror(source), "log");
         let log = || fs::read_to_string(target.user().home().join("log")).unwrap();
@@ -103,7 +104,8 @@ quorate sub billing --count 1",
     assert!(consume(&third, "billing", 2).iter().eq(["b", "c"]));
 }
 
-/// Calls a method of Google's API with `name` as field 1, followed by `more`. Returns the answer as lossy text.
+/// Calls a method of Google's Pub/Sub API. The request has `name` as Protobuf field 1, followed by the encoded fields
+/// in `more`. Returns the response as lossy text.
 fn google(cluster: &Cluster, method: &str, name: &str, more: &[u8]) -> String {
     let name = format!("projects/default{name}");
     let request = [&[0x0a, u8::try_from(name.len()).unwrap()], name.as_bytes(), more].concat();
@@ -118,8 +120,8 @@ fn google(cluster: &Cluster, method: &str, name: &str, more: &[u8]) -> String {
     answer
 }
 
-/// The fixture is years old. Its topics `gone` and `reused` were deleted through Google's API while they had
-/// subscriptions, and `reused` was created again.
+/// The fixture's messages are years old. Its topics `gone` and `reused` were deleted through Google's API while they
+/// had subscriptions, and `reused` was created again.
 #[test]
 fn pubsub_clients_find_their_state_and_backlog_after_a_restore_and_a_promotion() {
     let first = Cluster::start(1);

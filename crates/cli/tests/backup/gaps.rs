@@ -1,4 +1,5 @@
-//! Skipped offsets are invisible: to readers of both protocols, and in further copies.
+//! A restore or a promotion skips offsets, so that no new message gets the id of a lost one. Neither native nor Kafka
+//! readers see that gap as messages, and further copies keep it.
 
 use quorate_kafka_wire::ErrorCode;
 use quorate_model::RecordBatch;
@@ -30,7 +31,7 @@ quorate restore b --skip-offsets 1000; quorate dev kill all; quorate dev restart
     assert!(kafka.leader_epoch("orders").unwrap() > epoch);
     assert_eq!((end_offset(&cluster, "orders"), kafka.fetch("orders", 0).unwrap().end), (3, 3));
     assert_eq!(cluster.line("group get reports -o json").ok().object()["partitions"][0]["lag"], 0);
-    // These consumers had read the lost messages.
+    // Consumers that had read the lost messages resume at offset 5, which lies inside the gap.
     assert!(kafka.read("orders", 5).is_empty());
     assert_eq!(kafka.fetch("orders", 1_004).unwrap().error, ErrorCode::OFFSET_OUT_OF_RANGE);
     let waiting = ["read", "orders", "--from", "5", "--count", "1", "-o", "raw"];
@@ -96,7 +97,7 @@ fn an_export_for_an_older_release_fills_an_offset_gap_with_placeholder_records()
         "quorate topic create orders --partitions 1; quorate pub orders a; quorate backup create b
 quorate topic delete orders; quorate restore b --skip-offsets 25000; quorate pub orders b",
     );
-    // The restored topic has the second group after that of the metadata.
+    // Raft group 0 has the metadata, the deleted topic had group 1, and the restored topic has group 2.
     let page = curl(&cluster.node(1).client, "groups/2:export?from_offset=0", &[]);
     let mut next = 0;
     let mut placeholders = 0;
@@ -120,7 +121,7 @@ fn a_kafka_group_is_told_to_retry_until_a_restore_has_imported_its_offsets() {
     let kafka = Kafka::new(&target, None);
     shell(&source, home, "quorate topic create orders --partitions 1; quorate pub orders a b c");
     Kafka::new(&source, None).commit("reports", "orders", 2).unwrap();
-    // The damaged file stops the first restore before the offsets.
+    // The missing file stops the first restore before it imports the group's offsets.
     shell(&source, home, "quorate backup create b; cp -r b damaged; rm damaged/data/*/positions.*");
     typed(&target, home, "quorate restore damaged").fails(1, &["orders stays closed"]);
     assert_eq!(kafka.committed("reports", "orders"), Some((ErrorCode::UNSTABLE_OFFSET_COMMIT, -1)));

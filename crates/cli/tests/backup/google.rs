@@ -18,10 +18,10 @@ const ACCOUNT: &str = r#"{"private_key": "", "private_key_id": "", "client_email
 
 #[derive(Default)]
 struct Bucket {
-    /// By name, the generation and the content.
+    /// The generation and the content of each object, by the object's name.
     objects: BTreeMap<String, (u64, Bytes)>,
     last_generation: u64,
-    /// The uploads that have replaced an object on the condition of its generation.
+    /// The number of uploads that replaced an object, on the condition that it still had a given generation.
     conditional_replacements: u32,
 }
 
@@ -40,6 +40,7 @@ async fn serve(
     let mut bucket = bucket.lock();
     let name = decoded(uri.path().trim_start_matches("/backups/"));
     let prefix = uri.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("prefix="));
+
     match (method, prefix.map(decoded)) {
         (Method::PUT, _) => {
             // A missing object has the generation 0.

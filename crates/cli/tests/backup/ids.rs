@@ -1,4 +1,4 @@
-//! Without any option, no message of a restored or promoted topic gets the id of a lost one.
+//! By default, no new message of a restored or promoted topic gets the id of a message that was lost.
 
 use futures::TryStreamExt;
 use quorate_client::Start;
@@ -8,7 +8,8 @@ use super::exact::{mirror, offsets};
 use crate::disasters::{consume, messages, status, wait_for_sync};
 use crate::support::{Cluster, eventually, shell, typed};
 
-/// The offsets that a partition with little traffic skips: the margin, and a few for the time that the test takes.
+/// How many offsets a partition with little traffic skips: a fixed margin of 100,000, and a few more for the messages
+/// that may have been published while the test ran.
 const SKIPPED: std::ops::Range<u64> = 100_000..100_100;
 
 #[test]
@@ -27,7 +28,8 @@ for topic in few small; do quorate pub $topic lost; quorate topic delete $topic;
         run("quorate subscription test-filter --topic few --filter true --last 2 -o json").contains(r#""tested":2"#)
     );
 
-    // Retention has had two rounds in all topics once it has trimmed another one.
+    // To show that retention spares `few` and `small`, wait until it has trimmed another topic. By then it has checked
+    // every topic twice.
     run("quorate pub few new; quorate pub small new; quorate topic create other --retention-messages 32");
     let log_start = |topic: &str| {
         let topic = cluster.line(&format!("topic get {topic} -o json")).ok().object();
@@ -68,7 +70,8 @@ quorate topic delete orders; quorate restore b; quorate pub orders new";
 #[test]
 fn the_count_of_skipped_offsets_grows_with_the_rate_and_the_age_of_the_backup() {
     let cluster = Cluster::start(1);
-    // The fixture has three messages in `orders`, one of them deleted. They count as three per hour.
+    // The fixture has three messages in `orders`, one of them deleted. The restore estimates the rate as three messages
+    // per hour, and skips twice as many offsets.
     let hours = (jiff::Timestamp::now().as_millisecond() - 1_798_192_863_633).max(0).unsigned_abs() / 3_600_000;
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-format-1");
     let skipped = cluster.run(&["restore", fixture, "-o", "json"]).ok().object()["skipped_offsets"].as_u64().unwrap();

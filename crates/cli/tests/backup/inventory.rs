@@ -1,4 +1,5 @@
-//! The inventory of replicated state, in the manual and in the output of commands.
+//! The list of the kinds of replicated state, and of the methods that copy each kind, agrees with the manual and with
+//! the output of commands.
 
 use quorate_model::inventory::{Copied, Method, State};
 

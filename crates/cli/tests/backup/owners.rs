@@ -1,4 +1,5 @@
-//! No copy gives back what a revocation has taken, and none stops what was running.
+//! Routes, subscriptions and schedules run with their owners' permissions. A restore or a mirror must not restart one
+//! whose owner has lost its permission, nor stop one that was running.
 
 use super::exact::mirror;
 use crate::disasters::messages;
@@ -6,7 +7,8 @@ use crate::http::curl;
 use crate::support::{Cluster, eventually};
 use crate::teams::Teams;
 
-/// Team b has a route from a topic of team a, and has lost the right to read that. Team a's own route runs.
+/// Starts a cluster in which team b has a route from a topic of team a, but has lost the right to read that topic. Team
+/// a's own route still runs.
 fn revoked() -> Teams {
     let teams = Teams::start(1);
     for (key, line) in [
@@ -24,7 +26,7 @@ fn revoked() -> Teams {
     teams
 }
 
-/// Checks that team a's route takes a new message, and that team b has got none.
+/// Checks that team a's route forwards a new message, and that team b's route has forwarded none.
 fn assert_only_a_runs(run: impl Fn(&str) -> String) {
     run("pub a.salaries new");
     eventually("team a's route runs", || run("read a.archive --exit -o raw").find("new"));
@@ -129,7 +131,7 @@ fn a_restore_into_a_closed_cluster_reports_the_schedules_that_lose_their_owner_o
     }
     let backup = source.0.user().home().join("b").display().to_string();
     source.by("admin", &format!("backup create {backup}")).ok();
-    // The target doesn't know the first owner, and knows the second without its permission.
+    // The target has no key `a.lead`. It has a key `b.lead`, but without any permission.
     for line in ["access revoke key:a.lead", "access key revoke a.lead", "access revoke key:b.lead"] {
         target.by("admin", line).ok();
     }

@@ -1,4 +1,4 @@
-//! A partition without a leader, or a damaged file, costs only its own messages.
+//! If a partition has no leader, or a file of a backup is damaged, all other messages are still backed up and restored.
 
 use std::fs;
 
@@ -28,7 +28,8 @@ quorate subscription create late --topic scratch --from latest")
         typed(&second, directory, &format!("quorate restore {backup}")).fails(3, &["scratch/0", "orders (1 of 3)"]);
         assert_eq!(messages(&second, "orders"), messages(&first, "orders"));
         assert_eq!(second.line("read scratch --exit -o raw").ok().text(), kept);
-        // The subscription starts after the end of the log that the backup has.
+        // The subscription `late` started at an offset beyond the end of the backed-up log. It must still get new
+        // messages.
         second.line("pub scratch next").ok();
         assert!(consume(&second, "late", 1).iter().eq(["next"]));
         shell(&second, directory, "quorate topic delete orders; quorate topic delete scratch");
@@ -43,7 +44,7 @@ quorate subscription create late --topic scratch --from latest")
 fn a_restore_can_skip_a_damaged_file_and_loses_only_the_messages_in_it() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
-    // Three files for partition 0: a run doesn't rewrite one of 256 KiB or more.
+    // Partition 0 gets three files, because a backup run doesn't rewrite a file of 256 KiB or more.
     run(r#"quorate topic create orders --partitions 2; quorate topic create sound; quorate pub sound x
 quorate subscription create billing --topic orders; quorate pub orders other --partition 1
 for run in 1 2 3; do

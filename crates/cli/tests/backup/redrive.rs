@@ -15,7 +15,9 @@ fn every_message_is_delivered_or_can_be_redriven_after_the_restore() {
     let cluster = Cluster::start(1);
     let other = Cluster::start(1);
     let home = cluster.user().home();
-    // The partitions of `clicks` are read between those of the other two topics.
+
+    // The backup reads the 64 partitions of `clicks` between `billing` and `dead`. That leaves time for messages to be
+    // redriven from one to the other.
     shell(
         &cluster,
         home,
@@ -26,13 +28,15 @@ seq {BILLS} | quorate pub billing; quorate sub biller --count {BILLS} --nack dow
 quorate read dead --from earliest --count {BILLS}; quorate subscription redrive biller --count 1"
         ),
     );
+
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let mut redrive = cluster.client().subscriptions().redrive("biller");
         let client = cluster.client();
         let store = Store::create(&home.join("backup").display().to_string()).unwrap();
         let mut backup = pin!(backup::create(&client, &store, backup::Options::default()));
         let mut steps = 0;
-        // The two take turns, so that a message is redriven between any two rounds of the backup's requests.
+        // The backup and the redrive take turns, so that a message is redriven between any two rounds of the backup's
+        // requests.
         while poll!(&mut backup).map(Result::unwrap).is_pending() {
             if redrive.step(1).await.unwrap().is_finished {
                 backup.await.unwrap();
@@ -42,6 +46,7 @@ quorate read dead --from earliest --count {BILLS}; quorate subscription redrive 
         }
         assert!(steps > 10, "only {steps} messages were redriven during the backup");
     });
+
     shell(&other, home, "quorate restore backup --topic billing --strict; quorate subscription redrive biller");
     let mut delivered = BTreeSet::new();
     eventually("all bills are delivered", || {

@@ -46,7 +46,7 @@ seq 5 | quorate pub orders; quorate backup create b");
     sync();
     assert_eq!(offsets(&copy, "orders"), [0; 0]);
 
-    // The removal passes the end of the stopped mirror.
+    // This time the source also removes messages that the stopped mirror has never copied.
     run("seq 3 | quorate pub orders");
     remove_all(&source, 8);
     run("quorate pub orders kept");

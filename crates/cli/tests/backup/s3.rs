@@ -16,19 +16,19 @@ use crate::support::{Cluster, Running, typed};
 #[derive(Default)]
 struct Bucket {
     objects: BTreeMap<String, Bytes>,
-    /// Uploads that are still to fail.
+    /// The number of further uploads that fail with 503.
     outage: u32,
     /// The next request with each of these methods gets no answer.
     unanswered: Vec<Method>,
-    /// Conditional uploads that are still to meet a conflict.
+    /// The number of further conditional uploads that fail with 409 Conflict.
     conflicts: u32,
-    /// Unlike a bucket with Object Lock, it refuses checksums.
+    /// Whether the bucket refuses uploads with a checksum. Otherwise it requires one, like a bucket with Object Lock.
     lacks_checksums: bool,
-    /// The headers with conditions that it accepts and ignores.
+    /// The conditional headers that the bucket accepts but ignores.
     ignored: Vec<&'static str>,
 }
 
-/// Like a bucket with Object Lock, it needs a checksum for uploads. It has no `DeleteObjects` or `If-Match`.
+/// Serves a request to the bucket. `DeleteObjects` and `If-Match` are not implemented.
 async fn serve(
     State(bucket): State<Arc<Mutex<Bucket>>>,
     method: Method,
@@ -42,11 +42,13 @@ async fn serve(
     for name in &bucket.lock().ignored {
         headers.remove(*name);
     }
+
     let is_creation = headers.contains_key("if-none-match");
     let mut bucket = bucket.lock();
     let key = uri.path().trim_start_matches("/backups/").to_owned();
     let tags = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
     let prefix = uri.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("prefix="));
+
     match (method, prefix.map(|prefix| prefix.replace("%2F", "/"))) {
         (Method::PUT, _) if headers.contains_key("x-amz-checksum-sha256") == bucket.lacks_checksums => {
             StatusCode::BAD_REQUEST.into_response()
@@ -102,7 +104,7 @@ fn a_bucket_with_object_lock_outages_and_no_bulk_delete_holds_a_backup_and_a_led
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap();
-    // More failures in a row than the S3 client retries by default.
+    // The outage has more failures in a row than the S3 client retries by default.
     let bucket = Arc::new(Mutex::new(Bucket { outage: 11, ..Bucket::default() }));
     let app = Router::new().fallback(serve).with_state(Arc::clone(&bucket));
     runtime.spawn(async { axum::serve(listener, app).await });
@@ -116,7 +118,7 @@ fn a_bucket_with_object_lock_outages_and_no_bulk_delete_holds_a_backup_and_a_led
     assert_eq!(run("quorate read copy --exit -o raw").ok().text(), "a\nb\n");
     run("AWS_CHECKSUM_ALGORITHM=none quorate backup create s3://backups/us").fails(1, &["400"]);
 
-    // The ledger's first upload is conditional.
+    // The ledger's first upload is conditional, so it runs into the two conflicts.
     *bucket.lock() = Bucket { unanswered: vec![Method::GET, Method::PUT], conflicts: 2, ..Bucket::default() };
     let signed = run("quorate ledger keygen example.com/test --file k.key; export AWS_READ_TIMEOUT=2s
 quorate ledger run orders --store s3://backups/ledger --key k.key --once
@@ -144,7 +146,7 @@ fn a_store_that_ignores_conditions_gets_no_new_ledger_and_keeps_an_existing_one_
     };
     run("quorate topic create orders --partitions 2; quorate ledger keygen example.com/test --file k.key").ok();
 
-    // The object that the first test leaves must not count as a ledger.
+    // The first attempt leaves the object `write-test` behind. The second must not take that for an existing ledger.
     for _ in 0..2 {
         sign_ignoring(&["if-none-match"]).fails(1, &["ignores the condition", "another store"]);
         assert_eq!(Vec::from_iter(bucket.lock().objects.keys().cloned()), ["ledger/orders/0/write-test"]);

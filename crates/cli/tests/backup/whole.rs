@@ -1,4 +1,4 @@
-//! What a restore brings back apart from topics, and what it reports instead.
+//! A restore brings back access control, check topics and schemas, or reports that it has left them out.
 
 use crate::support::{Cluster, shell, typed};
 
@@ -28,7 +28,7 @@ quorate backup create plain; quorate backup create whole --with-access",
     let warnings = run("quorate restore plain; quorate topic delete salaries").ok().err;
     assert!(warnings.contains("everybody") && warnings.contains("not restored: keys, grants"), "{warnings}");
 
-    // The old key `nightly` must not get the rights of an unrelated key with its name.
+    // The backup's key `nightly` must not get the rights of the target's unrelated key of the same name.
     run("quorate access key create nightly --role admin --on '*' --file other.key").ok();
     run("quorate restore whole --with-access").fails(1, &["--key-file"]);
     run("quorate topic get salaries").fails(1, &["TOPIC_NOT_FOUND"]);

@@ -1,4 +1,4 @@
-//! A blob lasts exactly as long as a message names it, in whichever topic.
+//! A blob is kept exactly as long as a message in any topic refers to it.
 
 use std::fs;
 
@@ -49,14 +49,14 @@ fn a_blob_is_kept_by_any_copy_of_its_message_and_deleted_when_none_is_left() {
     cluster.line(&format!("message delete {} {}", id_of(&redriven[0]), id_of(&letters[1]))).ok();
     first("routed");
 
-    // The node is killed during an upload, and then keeps unused blobs for two seconds.
+    // Kill the node during an upload, and restart it with a grace period of two seconds for unused blobs.
     let upload = begin_upload(&cluster, 1, "in");
     run("quorate topic delete saved
          quorate message purge in --before latest
          quorate dev kill 1");
     let _node = cluster.start_server(1, &["blobs.grace_ms=2s"]);
     drop(upload);
-    // The half message keeps its own blob, and no other.
+    // Seven blobs of 1,000 bytes remain. The half message must keep its own blob, but not the unused one.
     eventually("the unused blob and the broken upload are deleted", || (stored_bytes(&cluster) <= 7_000).then_some(()));
     publish(&cluster, "in", &random_file(&cluster, "later", 1_000));
     cluster.line("message purge in --before latest").ok();
@@ -87,7 +87,7 @@ fn blob_references_of_a_large_log_are_saved_and_keep_their_blobs_after_a_restart
     let late = random_file(&cluster, "late", 1_000);
     let early_id = id_of(&publish(&cluster, "large", &early));
     cluster.line("bench pub --topic large --payload random --messages 20000 --warm-up 0s").ok();
-    // A link to nowhere refuses writes, as a full store does.
+    // A dangling symbolic link makes writes of the references fail, as a full store would.
     let link = fs::read_dir(store(&cluster)).unwrap().flatten().map(|it| it.path()).find(|it| it.is_dir()).unwrap();
     let link = link.join("references");
     std::os::unix::fs::symlink("missing", &link).unwrap();

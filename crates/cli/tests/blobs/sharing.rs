@@ -1,4 +1,4 @@
-//! All nodes need the same store, and the same key.
+//! All nodes need the same blob store, and the same master key for it.
 
 use std::fs;
 

@@ -66,7 +66,8 @@ fn one_dead_letter_of_two_is_redriven(cluster: &Cluster, browser: &Browser) {
     browser.wait_for_column(7, &["redriven", "Redrive one"]);
 }
 
-/// These states take minutes to provoke, so the page changes the responses that it gets.
+/// Inexact figures and forecasts take minutes to provoke in a cluster, so this check rewrites the responses that the
+/// page gets.
 fn inexact_figures_and_forecasts_are_labelled(browser: &Browser) {
     browser.evaluate(
         "void (window.fetch = ((real) => async (url, options) => {

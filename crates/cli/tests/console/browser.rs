@@ -11,7 +11,7 @@ use crate::support::{Running, eventually};
 pub(super) const TAB: &str = "\u{e004}";
 pub(super) const ENTER: &str = "\u{e007}";
 
-/// A script's expression for the part of the page that takes input.
+/// A JavaScript expression for the part of the page that takes input: the open dialog, or else the document.
 const ACTIVE_PART: &str = "(document.querySelector('dialog') ?? document)";
 
 /// A browser with one page, 400 pixels wide. It is closed on drop.
@@ -61,7 +61,8 @@ impl Browser {
         self.command("/execute/sync", &json!({ "script": format!("return {expression}"), "args": [] }))
     }
 
-    /// Waits until an expression is true. It may fail meanwhile, for example while the page loads.
+    /// Waits until a JavaScript expression is true. The expression may throw meanwhile, for example while the page
+    /// loads.
     #[track_caller]
     pub(super) fn wait_until(&self, expression: &str) {
         let body = json!({ "script": format!("return Boolean({expression})"), "args": [] });
@@ -99,7 +100,7 @@ impl Browser {
     #[track_caller]
     pub(super) fn visit(&self, page: &str) {
         self.assert_intact();
-        // The console's listener was added first, so it has drawn the page when this one runs.
+        // The console added its `hashchange` listener first, so it has drawn the page when this listener runs.
         let script = "const [hash, done] = arguments; if (location.hash === hash) return done();
                       addEventListener('hashchange', () => done(), { once: true }); location.hash = hash";
         self.command("/execute/async", &json!({ "script": script, "args": [format!("#/{page}")] }));
@@ -159,8 +160,8 @@ impl Browser {
         self.wait_until("!document.querySelector('dialog')");
     }
 
-    /// Asserts that the page fits the screen, has made no markup from text, has contacted no other origin, and has
-    /// logged no exception or violation of its policy.
+    /// Asserts that the page fits the screen, has turned no user's text into markup, has contacted no other origin, and
+    /// has logged no exception or violation of its content security policy.
     #[track_caller]
     pub(super) fn assert_intact(&self) {
         let page = self.evaluate("location.hash");

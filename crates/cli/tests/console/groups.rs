@@ -1,4 +1,4 @@
-//! Consumer groups.
+//! The console's pages for Kafka's consumer groups.
 
 use super::HOSTILE;
 use super::browser::Browser;

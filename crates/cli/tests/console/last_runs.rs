@@ -8,7 +8,8 @@ use crate::support::{Cluster, eventually};
 
 const SUBSCRIPTION: usize = 1;
 
-/// Creates the schedule `tick` with these options, and pauses it once it has published, so that its last run stays.
+/// Creates the schedule `tick` with these options. Pauses it once it has published, so that its last run no longer
+/// changes.
 fn run_and_pause(cluster: &Cluster, options: &str) {
     cluster.line(&format!("schedule create tick --every 1s {options}")).ok();
     eventually("the schedule publishes", || {
@@ -17,7 +18,7 @@ fn run_and_pause(cluster: &Cluster, options: &str) {
     cluster.line("schedule pause tick").ok();
 }
 
-/// Acknowledges or nacks a subscription's messages, up to the last one of the schedule.
+/// Acknowledges or nacks a subscription's messages, up to the last message that the schedule `tick` has published.
 fn settle_all(cluster: &Cluster, subscription: &str, verb: &str, error: Option<&str>) {
     eventually("the last message is delivered", || {
         let pull = json!({ "max_messages": 100, "wait": "1s" });

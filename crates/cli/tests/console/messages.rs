@@ -41,7 +41,7 @@ fn messages_are_listed_searched_shown_exactly_and_published() {
 fn a_search_continues_to_the_start_and_follows_new_messages(cluster: &Cluster, browser: &Browser) {
     cluster.line("topic create long").ok();
     cluster.line(r#"pub long {"rare":1}"#).ok();
-    // More than one request scans. The filter fails for these, because they aren't JSON.
+    // More messages than one request of the search scans. The filter fails for them, because they aren't JSON.
     cluster.line("pub long filler --count 12000").ok();
     browser.visit("topics/long");
     browser.fill(&[("filter", "json.rare >")]);
@@ -52,7 +52,7 @@ fn a_search_continues_to_the_start_and_follows_new_messages(cluster: &Cluster, b
     browser.wait_for_column(DATA, &[r#"{"rare":1}"#]);
     browser.wait_for("Read 12,001 of 12,001 messages");
 
-    // The search and the live tail are part of the address.
+    // The search and the live tail are part of the page's URL, so they survive a reload.
     browser.press("Live");
     browser.reload();
     browser.wait_for_column(DATA, &[r#"{"rare":1}"#]);

@@ -1,4 +1,4 @@
-//! Messages that need a schema or a key.
+//! How the console shows payloads that aren't plain text: those with a schema, sealed messages, and blobs.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -70,7 +70,7 @@ pub(super) fn a_blob_is_downloaded(cluster: &Cluster, browser: &Browser) {
     browser.visit("topics/secrets");
     browser.wait_for("blob of 5 B");
     browser.wait_until(OPEN_FIRST);
-    // This keeps the content instead of saving a file.
+    // Replace the browser's download, so that the page keeps the content in a variable instead of saving a file.
     browser.evaluate("void (URL.createObjectURL = (it) => (it.text().then((text) => (window.saved = text)), 'blob:'))");
     browser.evaluate("void (HTMLAnchorElement.prototype.click = () => {})");
     browser.submit("Download blob", &[], "Download");

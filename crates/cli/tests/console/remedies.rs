@@ -1,4 +1,4 @@
-//! The buttons beside a finding.
+//! The buttons that the console shows beside a finding, which remedy its cause.
 
 use serde_json::json;
 
@@ -9,7 +9,7 @@ use crate::teams::Teams;
 
 const FINDINGS: &str = ".findings";
 
-/// Makes the page ask for backlogs of any age. By default, they are reported after a minute.
+/// Makes the page ask for findings about backlogs of any age. By default, a backlog is reported only after a minute.
 fn report_at_once(browser: &Browser) {
     browser.wait_for("Overview");
     browser.evaluate(

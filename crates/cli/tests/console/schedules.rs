@@ -44,7 +44,7 @@ fn a_schedule_is_previewed_created_run_paused_and_deleted() {
     let message = json!({ "data": HOSTILE, "attributes": { "note": HOSTILE }, "ordering_key": HOSTILE, "priority": 3 });
     assert_eq!(get(&cluster, "schedule", "yearly")["message"], message);
 
-    // The form for a new schedule replaces none.
+    // The form for a new schedule refuses to replace an existing schedule.
     browser.visit("topics/reports/schedules");
     browser.wait_for_column(NAME, &["yearly"]);
     browser.submit("Create schedule", &[("name", "yearly"), ("cron", "@daily")], "Create");
@@ -77,7 +77,7 @@ fn a_schedule_is_previewed_created_run_paused_and_deleted() {
     browser.assert_intact();
 }
 
-/// Leaves the form with valid values.
+/// Enters a wrong value into each field of the open form, and checks the error. Leaves the form with valid values.
 fn each_error_is_shown_at_its_field(browser: &Browser) {
     browser.fill(&[("missed", "MISSED_POLICY_ALL"), ("key", HOSTILE)]);
     let note = format!("note={HOSTILE}");

@@ -29,14 +29,14 @@ fn a_schema_is_created_revised_attached_and_deleted() {
     browser.wait_for("\"title\": \"<img src=x");
     browser.assert_intact();
 
-    a_topic_enforces_it(&cluster, &browser);
-    a_revision_must_fit_or_be_forced(&cluster, &browser);
-    it_is_deleted_once_it_is_detached(&cluster, &browser);
+    a_topic_enforces_the_schema(&cluster, &browser);
+    a_revision_must_be_compatible_or_forced(&cluster, &browser);
+    the_schema_is_deleted_once_it_is_detached(&cluster, &browser);
     a_protobuf_revision_keeps_its_imports(&cluster, &browser);
     browser.assert_intact();
 }
 
-fn a_topic_enforces_it(cluster: &Cluster, browser: &Browser) {
+fn a_topic_enforces_the_schema(cluster: &Cluster, browser: &Browser) {
     browser.submit("Attach to a topic", &[("topic", "missing")], "Attach");
     browser.wait_for("quorate explain TOPIC_NOT_FOUND");
     browser.fill(&[("topic", "orders")]);
@@ -58,7 +58,7 @@ fn a_topic_enforces_it(cluster: &Cluster, browser: &Browser) {
     assert!(get(cluster, "schema", "order")["revisions"][1].is_null());
 }
 
-fn a_revision_must_fit_or_be_forced(cluster: &Cluster, browser: &Browser) {
+fn a_revision_must_be_compatible_or_forced(cluster: &Cluster, browser: &Browser) {
     browser.press("order");
     browser.submit("Add revision", &[], "Add");
     browser.wait_for("Nothing has changed");
@@ -79,7 +79,7 @@ fn a_revision_must_fit_or_be_forced(cluster: &Cluster, browser: &Browser) {
     assert_eq!(get(cluster, "schema", "order")["revisions"], json!([before["revisions"][0]]));
 }
 
-fn it_is_deleted_once_it_is_detached(cluster: &Cluster, browser: &Browser) {
+fn the_schema_is_deleted_once_it_is_detached(cluster: &Cluster, browser: &Browser) {
     browser.submit("Delete", &[("confirm", "order")], "Delete");
     browser.wait_for("Topics that have it: orders");
     browser.wait_for("a topic enforces schema order");

@@ -74,7 +74,7 @@ fn keys_and_values_stay_exact(cluster: &Cluster, browser: &Browser) {
     browser.submit("Delete", &[], "Delete");
     browser.wait_for("The key has no value");
 
-    // A text area would drop the carriage return.
+    // An edit must keep a carriage return, which an HTML text area would drop.
     cluster.run(&["kv", "put", "settings", "lines", "a\r\nb"]).ok();
     browser.visit("topics/settings/values?key=lines");
     browser.submit("Edit", &[], "Save");

@@ -84,7 +84,7 @@ fn a_subscription_is_paused_and_its_breaker_opens(cluster: &Cluster, browser: &B
     assert_eq!(get()["paused"], true);
     browser.wait_until("document.querySelector('header .badge').textContent === 'paused'");
 
-    // The paused subscription posts nothing.
+    // The subscription is paused, so nothing is ever posted to this URL.
     let url = format!("http://{}/unused", cluster.node(1).client);
     browser.submit("Edit", &[("url", &url), ("format", "PUSH_FORMAT_RAW"), ("secret", "0123456789abcdef")], "Save");
     browser.wait_for(&format!("Push to{url}Push formatThe data alone"));

@@ -46,7 +46,7 @@ fn a_queue_has_its_settings(cluster: &Cluster, browser: &Browser) {
 }
 
 fn a_compacted_topic_keeps_the_last_message_of_each_key(cluster: &Cluster, browser: &Browser) {
-    // The retention that was typed for another kind doesn't apply.
+    // A retention limit that was typed before the kind was changed to `compacted` doesn't apply.
     browser.visit("topics");
     let fields = [("name", "prices"), ("messages", "1"), ("kind", "compacted"), ("tombstones", "2d")];
     browser.submit("Create topic", &fields, "Create");

@@ -1,4 +1,4 @@
-//! The checks of a copy.
+//! Checks that a copy of the cluster has everything that the workload's history requires.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,8 @@ impl Site<'_> {
         self.read(topic).into_iter().map(|(.., value)| value).collect()
     }
 
-    /// Before the workload continues, each log ends at its last record, and no group is ahead of it.
+    /// Checks, before the workload continues, that each log ends at its last record, and that the consumer group's
+    /// offset isn't beyond that end.
     pub(super) fn check_ends(&self) {
         let end_of = |topic: &str| self.kafka.fetch(topic, 2).unwrap().end;
         for topic in ["a.accounts", "a.scans", "a.log"] {
@@ -40,7 +41,8 @@ impl Site<'_> {
         self.admin("cluster verify");
     }
 
-    /// Nothing is lost or invented, and no id names two messages.
+    /// Checks that no acknowledged message is lost, that none appears that nobody sent, and that no id names two
+    /// messages.
     fn check_messages(&self, history: &History) {
         let events = history.lock().clone();
         for topic in TOPICS {
@@ -58,7 +60,7 @@ impl Site<'_> {
         assert_eq!(stream.len(), self.read("a.accounts").len());
     }
 
-    /// Every order is routed, and is delivered or can be redriven.
+    /// Checks that every order is routed, and is either delivered or can be redriven.
     fn check_deliveries(&self, history: &History) {
         let orders = self.values("a.orders");
         reaches("routed orders", orders.len(), || orders.intersection(&self.values("a.invoices")).count());
@@ -69,7 +71,7 @@ impl Site<'_> {
         });
     }
 
-    /// No key has a value that is older than an acknowledged one, or that nobody has put.
+    /// Checks that no key of the store has a value that is older than an acknowledged one, or that nobody has put.
     pub(super) fn check_store(&self, history: &History) {
         let events = history.lock().clone();
         for key in 0..KEYS {
@@ -83,7 +85,8 @@ impl Site<'_> {
         assert_eq!(self.admin("topic get a.jobs -o json").object()["queue"], true);
     }
 
-    /// The schedule publishes again, and has each occurrence once or counts it.
+    /// Checks that the schedule publishes again, and that each occurrence is either published once or counted as
+    /// missed.
     fn check_schedule(&self) {
         let now = jiff::Timestamp::now();
         let planned = |it: &serde_json::Value| it["attributes"]["quorate.planned_time"].as_str()?.parse().ok();
@@ -96,7 +99,8 @@ impl Site<'_> {
         assert!(gaps.iter().all(|gap| *gap >= 0) && gaps.iter().sum::<i64>() == missed, "{gaps:?}, {missed} missed");
     }
 
-    /// Both protocols read the same, and the consumer that kept running gets every new record.
+    /// Checks that native and Kafka clients read the same records, and that the Kafka consumer that kept running gets
+    /// every new record.
     fn check_kafka(&self, history: &History) {
         let native: Vec<_> = self.read("a.events").into_iter().map(|(_, offset, value)| (offset, value)).collect();
         assert_eq!(self.kafka.read("a.events", 0), native);

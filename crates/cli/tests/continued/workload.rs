@@ -1,4 +1,4 @@
-//! The workload, and its history. Every message has a value of its own.
+//! The workload, and the history of what it did. Every message has a unique value, which identifies it in the history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,36 +21,37 @@ const WORKERS: [&[Step]; 4] = [
     &[put, put, enqueue, rewrite],
 ];
 
-/// The keys of the store.
+/// The number of keys in the key-value store.
 pub(super) const KEYS: usize = 3;
 
-/// The successful steps of each kind between two copies.
+/// How often each kind of step must succeed before the next copy is taken.
 const STEPS: usize = 3;
 
-/// A step gets a new value. It returns `None` if it has failed.
+/// One action of a worker. It is given a unique value to write, and returns `None` if it has failed.
 type Step = fn(&Site, &History, &str) -> Option<()>;
 
 #[derive(Default)]
 pub(super) struct History {
     events: Mutex<Events>,
-    /// Held while a worker has orders that it hasn't recorded yet.
+    /// Held while a worker has received orders that it hasn't yet recorded in `handled`.
     working: Mutex<()>,
 }
 
 #[derive(Clone, Default)]
 pub(super) struct Events {
-    /// The values that readers may get.
+    /// The values that were sent, with or without an acknowledgement. Readers may get only these.
     pub(super) sent: BTreeSet<String>,
     pub(super) acknowledged: BTreeSet<(&'static str, String)>,
     pub(super) handled: BTreeSet<String>,
     /// The value of each message id that a reader has seen.
     pub(super) ids: BTreeMap<String, String>,
-    /// The position of the Kafka consumer, which keeps running, and the values that it has got on this cluster.
+    /// The offset of the Kafka consumer, which keeps running from one cluster to the next. `consumed` has the values
+    /// that it has received on the current cluster.
     pub(super) position: u64,
     pub(super) consumed: BTreeSet<String>,
     /// The values that were put into the store, in order. The key of each is its position modulo [`KEYS`].
     pub(super) puts: Vec<String>,
-    /// The successful steps, by worker and kind.
+    /// The number of successful steps, by the index of the worker and the index of the step in its list.
     steps: BTreeMap<(usize, usize), usize>,
 }
 
@@ -64,7 +65,7 @@ impl History {
         self.lock().handled.clone()
     }
 
-    /// The history of a copy.
+    /// Starts the history of a copy, with the writes and the handled orders that the copy must have.
     pub(super) fn continued(&self, acknowledged: BTreeSet<(&'static str, String)>, handled: BTreeSet<String>) -> Self {
         let events = Events { acknowledged, handled, consumed: BTreeSet::new(), ..self.lock().clone() };
         Self { events: Mutex::new(events), ..Self::default() }
@@ -76,7 +77,7 @@ impl History {
         reaches("steps", kinds * STEPS, || self.lock().steps.values().map(|count| STEPS.min(*count)).sum());
     }
 
-    /// Records a write of one value to these topics.
+    /// Runs `write`, and records the value as sent. If the write succeeds, records it as acknowledged in these topics.
     fn write(&self, topics: &[&'static str], value: &str, write: impl FnOnce() -> Option<()>) -> Option<()> {
         self.lock().sent.insert(value.to_owned());
         write()?;
@@ -85,7 +86,7 @@ impl History {
     }
 }
 
-/// A cluster, and the keys that work there.
+/// A cluster that the workload runs on, and the API keys that are valid in it.
 pub(super) struct Site<'a> {
     cluster: &'a Cluster,
     keys: &'a Teams,
@@ -107,12 +108,13 @@ impl<'a> Site<'a> {
         self.run("admin", line, "").ok()
     }
 
-    /// Runs a command of team a, which fails once the cluster is killed.
+    /// Runs a command as team a. Returns `None` if it fails, as all commands do once the cluster is killed.
     fn attempt(&self, line: &str, input: &str) -> Option<()> {
         (self.run("a.lead", &format!("--timeout 5s {line}"), input).code == Some(0)).then_some(())
     }
 
-    /// The messages of a topic, each with its id and offset. The value of a blob is its content.
+    /// The messages of a topic, each as its id, offset and value. For a message with a blob, the value is the blob's
+    /// content.
     pub(super) fn read(&self, topic: &str) -> Vec<(String, u64, String)> {
         let messages = self.admin(&format!("read {topic} --from earliest --exit -o json")).objects();
         let parts = messages.iter().map(|message| {
@@ -152,15 +154,19 @@ impl<'a> Site<'a> {
             pub a.log removed removed deleted kept
             access grant key:b.lead reader --on a.orders",
         );
+
         by(
             "b.lead",
             "topic create b.copy\ntopic create b.open --partitions 1\nroute create b.tap --from a.orders --to b.copy",
         );
         by("a.lead", "access revoke key:b.lead reader --on a.orders");
+
         self.run("a.lead", "schema put a.total - --type json", r#"{"type":"integer"}"#).ok();
         by("a.lead", "topic create a.totals --partitions 1\nschema attach a.total a.totals");
+
         self.kafka.delete_records("a.log", 2).unwrap();
         by("a.lead", &format!("message delete {}", self.read("a.log")[0].0));
+
         history.lock().sent.insert("held".to_owned());
         let held = r#"{"topic":"a.receipts","data":"held"}"#;
         self.run("a.lead", "transaction hold --check-topic a.checks --check-after 1h", held).ok();

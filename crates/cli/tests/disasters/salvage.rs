@@ -1,4 +1,4 @@
-//! `quorate backup salvage`: the way out of a lost majority.
+//! `quorate backup salvage`, which makes a backup from the data directories that are left after a majority is lost.
 
 use std::fs;
 
@@ -9,11 +9,11 @@ use crate::support::{Cluster, Kafka, eventually, shell, typed};
 
 #[test]
 fn one_surviving_directory_brings_back_topics_subscriptions_and_positions() {
-    // All clusters start before a node is killed, so that none takes its ports.
+    // All clusters start before any node is killed, so that no new cluster takes a killed node's ports.
     let first = Cluster::start(3);
     let second = Cluster::start(1);
     let third = Cluster::start(1);
-    // With node 2 down, every commit needs node 1, which therefore lacks nothing.
+    // With node 2 down, every commit needs node 1. So the directory of node 1 will have every committed entry.
     first.line("dev kill 2").ok();
     let first = stock_shop(first);
     let directory = first.user().home();
@@ -91,7 +91,9 @@ fn salvage_takes_each_entry_from_any_good_copy_and_keeps_the_offsets_of_groups()
     }
     cluster.line("group seek billing --topic orders --to 2").ok();
     eventually("all replicas are complete", || cluster.line("cluster verify").code.filter(|code| *code == 0));
-    // A restart moves the entries out of the part of the journal that recovery reads.
+
+    // After a restart, the entries lie before the part of the journal that recovery reads. Then damage a different
+    // message on each node.
     shell(&cluster, home, "quorate dev restart all; quorate dev kill all");
     let from = [1_u8, 2, 3].map(|node| {
         let data = cluster.data_dir(node.into());
@@ -106,6 +108,7 @@ fn salvage_takes_each_entry_from_any_good_copy_and_keeps_the_offsets_of_groups()
         assert_eq!(flipped.count(), 1);
         format!("--from {}", data.display())
     });
+
     typed(&cluster, home, &format!("quorate backup salvage one {}", from[0])).fails(3, &["orders/0"]);
     shell(&cluster, home, &format!("quorate backup salvage all {}", from.join(" ")));
     shell(&other, home, "quorate restore all");
@@ -126,7 +129,7 @@ fn salvage_keeps_schemas_and_the_offsets_before_a_damaged_entry_of_a_coordinator
         "quorate topic create orders; quorate pub orders {} {}; quorate schema put order order.json
 quorate schema attach order orders; quorate group seek billing --topic orders --to 1",
     );
-    // Only a large entry stays in the journal.
+    // The metadata makes the commit large, because only a large entry stays in the journal.
     Kafka::new(&cluster, None).commit_with_metadata(later_group, "orders", 2, &"m".repeat(4090)).unwrap();
     shell(&cluster, home, "quorate dev restart all; quorate dev kill all");
     let data = cluster.data_dir(1);

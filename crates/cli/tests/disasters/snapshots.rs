@@ -19,7 +19,7 @@ fn a_cluster_is_recovered_from_volume_snapshots_that_were_taken_at_different_tim
 quorate cluster health --wait; quorate pub ledger after-{node}"
         ));
         if node == 2 {
-            // Only the newest snapshot knows the replica that has the newest data.
+            // Rebuild the replica on node 3. Only the newest snapshot then knows the replica that has the newest data.
             run("quorate partition move ledger 0 --from 3 --to 3");
             eventually("it has caught up", || (first.line("cluster verify").code == Some(0)).then_some(()));
         }

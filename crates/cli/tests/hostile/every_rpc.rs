@@ -14,13 +14,14 @@ use super::grpc::{Connection, frame};
 use super::values::{Values, first_message};
 use crate::support::Cluster;
 
-/// Requests for each method in a round: a plausible one, a damaged one, and mutations.
+/// The number of requests for each method in a round. The first is plausible, the second has damaged bytes, and the
+/// others have boundary values in some fields.
 const REQUESTS: u32 = 8;
 
 /// Streams and long polls are cancelled after this time.
 const CALL_TIME: Duration = Duration::from_millis(300);
 
-/// The status of a handler that has panicked or met a bug.
+/// The gRPC status with which a node answers if a handler has panicked or met a bug.
 const INTERNAL: u32 = 13;
 
 /// All methods of the public protos.
@@ -51,15 +52,17 @@ fn a_node_survives_boundary_values_and_mutated_requests_on_every_rpc() {
     cluster.line("kv put settings key:other 1").ok();
     cluster.line("topic create shop.sagas --keyed --partitions 1").ok();
     cluster.line("group seek readers --topic events --to earliest").ok();
-    // Without it, an extreme partition count would make the rest of the run slow.
+    // Without this quota, a request with an extreme partition count would make the rest of the run slow.
     cluster.line("access quota set * --partitions 50").ok();
+
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let connection = runtime.block_on(Connection::open(&cluster.node(1).client, ""));
     let mut served = BTreeSet::new();
     for (round, method) in (0..rounds).flat_map(|round| methods.iter().map(move |method| (round, method))) {
         let path = format!("{}/{}", method.parent_service().full_name(), method.name());
         values.begin(round, &path);
-        // The second half goes after the first has been served, so that plausible requests find their resources.
+        // The plausible request goes first and alone, so that it finds its resources before another request can change
+        // them.
         for requests in [0..1, 1..REQUESTS] {
             let request = |number: u32| {
                 values.hostile_one_in = [0, 0, 1, 3, 6, 6, 12, 12][number as usize];
@@ -77,7 +80,8 @@ fn a_node_survives_boundary_values_and_mutated_requests_on_every_rpc() {
             let calls = requests.iter().map(|(.., body)| connection.call(&path, body.clone(), false, time));
             for ((number, messages, _), response) in requests.iter().zip(runtime.block_on(join_all(calls))) {
                 let Some(response) = response else {
-                    // A refused stream ends at once.
+                    // The call timed out. A stream that stays open counts as served, because a refused stream ends at
+                    // once.
                     served.extend((*number == 0 && method.is_server_streaming()).then(|| path.clone()));
                     continue;
                 };
@@ -97,11 +101,13 @@ fn a_node_survives_boundary_values_and_mutated_requests_on_every_rpc() {
         }
         assert_unharmed(&cluster, &format!("seed {seed}, round {round}, {path}"));
     }
+
     let never: Vec<_> =
         methods.iter().map(MethodDescriptor::name).filter(|name| !served.iter().any(|it| it.ends_with(name))).collect();
     println!("{} of {} methods were served; never: {never:?}", served.len(), methods.len());
     assert!(3 * served.len() > 2 * methods.len(), "most requests must get past validation");
-    // Every entry that the requests have committed is applied again.
+
+    // A restart applies every entry that the requests have committed again.
     cluster.line("dev kill 1").ok();
     cluster.line("dev restart 1").ok();
     cluster.line("topic ls").ok();

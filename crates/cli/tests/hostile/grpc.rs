@@ -18,7 +18,7 @@ pub(super) struct Connection {
 pub(super) struct Response {
     pub(super) code: u32,
     pub(super) text: String,
-    /// The messages with their headers.
+    /// The response's messages, each with gRPC's five-byte frame header.
     pub(super) body: Vec<u8>,
 }
 
@@ -53,7 +53,7 @@ impl Connection {
         (response, stream)
     }
 
-    /// Makes a call. `None`: it hasn't ended within `timeout`.
+    /// Makes a call. Returns `None` if the call hasn't ended within `timeout`.
     pub(super) async fn call(&self, method: &str, body: Vec<u8>, is_gzip: bool, timeout: Duration) -> Option<Response> {
         let (response, _stream) = self.begin(method, body, is_gzip, true).await;
         let read = async {

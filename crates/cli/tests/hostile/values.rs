@@ -13,7 +13,7 @@ pub(super) struct Values {
     random: fastrand::Rng,
     /// Values that the node has returned, by the name of their field.
     seen: HashMap<String, Vec<Value>>,
-    /// One field in this many gets a boundary value; 0: none.
+    /// One field in this many gets a boundary value. With 0, no field does.
     pub(super) hostile_one_in: u32,
 }
 
@@ -22,8 +22,8 @@ impl Values {
         Self { seed, random: fastrand::Rng::with_seed(seed), seen: HashMap::new(), hostile_one_in: 0 }
     }
 
-    /// Starts the random numbers of one method and round. A response that comes too late, and so teaches no id, then
-    /// doesn't change the requests of all later methods.
+    /// Seeds the random numbers anew for one method and round. A response may come too late for `learn` to remember its
+    /// ids. With one sequence for the whole run, that would change the requests of all later methods.
     pub(super) fn begin(&mut self, round: u64, method: &str) {
         let mix = |hash: u64, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
         self.random.seed(method.bytes().fold(self.seed ^ (round << 32), mix));
@@ -129,7 +129,8 @@ impl Values {
     }
 }
 
-/// `ack_ids` takes the values of `ack_id`, and `page_token` those of `next_page_token`.
+/// The name under which a field's values are remembered. So `ack_ids` takes the values of `ack_id`, and `page_token`
+/// those of `next_page_token`.
 fn stem(name: &str) -> &str {
     name.trim_start_matches("next_").trim_end_matches('s')
 }
@@ -138,7 +139,7 @@ fn is_id(field: &FieldDescriptor) -> bool {
     ["ack_id", "message_id", "handle", "topic_id", "group_id", "node_id"].contains(&stem(field.name()))
 }
 
-/// A well-formed id with an extreme field.
+/// Returns a well-formed ack id or message id, in which `number` replaces one part of `id`.
 fn forge(id: &str, number: u64) -> Option<String> {
     let offset = Offset::new(number);
     if let Ok(mut id) = AckId::parse(id) {
@@ -152,7 +153,8 @@ fn forge(id: &str, number: u64) -> Option<String> {
     MessageId::parse(id).ok().map(|id| MessageId { offset, ..id }.to_string())
 }
 
-/// `None`: the field is better left unset. Fields that aren't numbers get 0.
+/// A plausible value for a numeric field, or 0 for a field of another type. Returns `None` if the field should stay
+/// unset.
 fn plausible_number(field: &FieldDescriptor) -> Option<u64> {
     const REQUIRED: [&str; 11] = [
         "topic",
@@ -193,6 +195,7 @@ fn plausible_text(field: &FieldDescriptor) -> Option<String> {
         "name" | "resource" => "topic",
         name => name,
     };
+
     let is_google = parent.full_name().starts_with("google.");
     Some(match kind {
         "topic" | "subscription" | "schema" | "snapshot" if is_google => format!("projects/p/{kind}s/{kind}"),

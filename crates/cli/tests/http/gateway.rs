@@ -15,7 +15,7 @@ fn start_gateway(cluster: &Cluster) -> (Running, String) {
     (Running(process), serde_json::from_str::<Value>(&line).unwrap()["address"].as_str().unwrap().to_owned())
 }
 
-/// Starts to read a topic, and takes only the status.
+/// Starts to read a topic over HTTP, but takes only the response's status from the connection.
 fn read(address: &str, topic: &str) -> TcpStream {
     let mut connection = TcpStream::connect(address).unwrap();
     connection.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -48,12 +48,12 @@ fn more_idle_readers_than_a_gateway_has_connections_do_not_block_other_calls() {
 fn stalled_readers_of_a_gateway_block_neither_calls_nor_other_readers() {
     let cluster = Cluster::start(1);
     cluster.line("topic create history --partitions 1").ok();
-    // More than the buffers between a node and a reader hold.
+    // These 20 MB are more than the buffers between a node and a reader hold.
     let input = format!("{}\n", "x".repeat(50_000)).repeat(400);
     cluster.user().run_with_input(&["pub", "history"], input.as_bytes()).ok();
     let (_running, address) = start_gateway(&cluster);
     let _stalled: Vec<TcpStream> = (0..6).map(|_| read(&address, "history")).collect();
-    // The others have stalled by the time that this reader has everything.
+    // By the time that this reader has all messages, the six that read nothing have stalled.
     expect_lines(&read(&address, "history"), "message_id", 400);
     let sent = curl(&address, "topics/history:send", &["-d", "hello"]);
     assert!(sent["message_id"].is_string(), "{sent}");

@@ -1,4 +1,5 @@
-//! The owner of a topic or a schema can always free it, whatever other teams have attached, and at any limit.
+//! The owner of a topic or a schema can always remove its data, whatever other teams have attached to it, and even when
+//! a limit is reached.
 
 use serde_json::{Value, json};
 

@@ -25,7 +25,8 @@ use super::Cluster;
 /// How long a request is repeated while nodes answer with errors.
 const RETRY_TIME: Duration = Duration::from_secs(60);
 
-/// Every call returns `None` if no node is left, or none succeeds in time.
+/// A Kafka client for a cluster. Its methods return `None` if no node answers, or if none succeeds within
+/// [`RETRY_TIME`].
 pub(crate) struct Kafka {
     servers: Vec<String>,
     key: Option<String>,
@@ -83,7 +84,7 @@ impl Kafka {
         None
     }
 
-    /// Creates the coordinators if there are none yet.
+    /// Asks for a coordinator, which makes the cluster create its coordinators if it has none yet.
     fn find_coordinator(&self, key: &str, key_type: i8) -> Option<()> {
         let request = FindCoordinatorRequest { key: key.to_owned(), key_type, ..Default::default() };
         self.call(3, &request, |it| it.error_code == ErrorCode::NONE).map(drop)
@@ -193,7 +194,8 @@ impl Kafka {
         self.call(8, &request, |it| it.topics[0].partitions[0].error_code == ErrorCode::NONE).map(drop)
     }
 
-    /// The answer to one request for a group's offset, at a single node.
+    /// The error code and offset that the coordinator returns for a group's offset. An error of the partition isn't
+    /// retried.
     pub(crate) fn committed(&self, group: &str, topic: &str) -> Option<(ErrorCode, i64)> {
         self.find_coordinator(group, 0)?;
         let topics = Some(vec![OffsetFetchRequestTopic { name: topic.to_owned(), partition_indexes: vec![0] }]);
@@ -228,7 +230,7 @@ impl Kafka {
         self.call(1, &request, |it| it.responses[0].error_code == ErrorCode::NONE).map(drop)
     }
 
-    /// A share group's start and lag in each partition of its topics.
+    /// A share group's start offset and lag in each partition of its topics.
     pub(crate) fn share_positions(&self, group: &str) -> Option<Vec<(i64, i64)>> {
         self.find_coordinator(group, 0)?;
         let groups = vec![DescribeShareGroupOffsetsRequestGroup { group_id: group.to_owned(), topics: None }];

@@ -5,7 +5,8 @@ use std::sync::LazyLock;
 
 use parking_lot::Mutex;
 
-/// Below Linux's ephemeral range. `cargo xtask test` gives each running test its own part.
+/// The ports that this program may use. They lie below Linux's ephemeral range. `cargo xtask test` gives each running
+/// test its own range.
 static PORTS: LazyLock<Range<u16>> = LazyLock::new(|| {
     let range = std::env::var("QUORATE_TEST_PORTS").unwrap_or_else(|_| "10000..20000".to_owned());
     let (first, end) = range.split_once("..").expect("FIRST..END");
@@ -15,11 +16,11 @@ static PORTS: LazyLock<Range<u16>> = LazyLock::new(|| {
 /// Enough for nine nodes, and a few ports that other programs use.
 const PORTS_PER_CLUSTER: u16 = 32;
 
-/// Starts at random, because several test programs may run at once.
+/// The first port of the next cluster. It starts at a random port, because several test programs may run at once.
 static NEXT_PORT: LazyLock<Mutex<u16>> = LazyLock::new(|| Mutex::new(fastrand::u16(PORTS.clone())));
 
-/// The first port of a new cluster. Random ports could be those of another cluster's killed node, which needs them
-/// again when it restarts.
+/// Returns the first port of a new cluster. Ports are taken in order, because a random port could belong to another
+/// cluster's killed node, which needs it again when it restarts.
 pub(super) fn first_port() -> u16 {
     let mut next = NEXT_PORT.lock();
     let first = if *next + PORTS_PER_CLUSTER > PORTS.end { PORTS.start } else { *next };

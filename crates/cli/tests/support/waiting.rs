@@ -1,4 +1,5 @@
-//! Waits that fail when progress stops. A busy machine may take any time for much work.
+//! Waits that fail only when progress stops. They have no limit on their total time, because a busy machine may be
+//! arbitrarily slow.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -6,7 +7,8 @@ use std::time::{Duration, Instant};
 /// A wait fails after this time without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Many polls start a process. So the pause between them grows with the wait, and makes it at most a fifth longer.
+/// The bounds of the pause between two polls. Many polls start a process, which is expensive. So the pause grows to a
+/// fifth of the time waited so far.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(400);
 
@@ -36,7 +38,8 @@ pub(crate) fn reaches(what: &str, goal: usize, mut count: impl FnMut() -> usize)
     }
 }
 
-/// `look` returns the count, and the time since the wait began.
+/// Polls `look` until its count reaches `goal`, or stops growing. `look` returns the count, and the time since the wait
+/// began.
 fn follow(goal: usize, mut look: impl FnMut() -> (usize, Duration)) -> Result<(), String> {
     let mut highest = 0;
     let mut reached_at = Duration::ZERO;
