@@ -22,8 +22,8 @@ use tonic::transport::Channel;
 use tonic::{Code, IntoRequest, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-/// RPCs that a key without grants may call: they show the cluster without topics, describe the caller, or reject an
-/// empty request. All others are denied.
+/// The RPCs that a key without grants isn't denied. They describe the caller, show only what the caller may see, or
+/// reject the test's empty request before they check a permission. All other RPCs are denied.
 const FOR_EVERY_KEY: &[&str] = &[
     "BatchCommitTransactions",
     "BatchSendRequests",
@@ -66,7 +66,7 @@ pub(crate) async fn access(address: &str) -> AccessServiceClient<Channel> {
 
 /// Retries an access change while its outcome is unknown. When enforcement begins, nodes replace their plaintext peer
 /// connections, which can lose a response.
-async fn certain<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
+async fn retry_while_unknown<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
     loop {
         match change().await {
             Err(unknown) if refusal(&unknown).1 == "COMMIT_UNKNOWN" => {}
@@ -78,13 +78,13 @@ async fn certain<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Resul
 pub(crate) async fn key(address: &str, by: &str, name: &str) -> String {
     let request = v1::CreateKeyRequest { name: name.to_owned(), ..Default::default() };
     let create = async || access(address).await.create_key(with_key(by, request.clone())).await;
-    certain(create).await.unwrap().into_inner().secret
+    retry_while_unknown(create).await.unwrap().into_inner().secret
 }
 
 pub(crate) async fn grant(address: &str, by: &str, caller: &str, role: &str, pattern: &str) -> Result<(), Status> {
     let grant = v1::Grant { caller: caller.to_owned(), role: role.to_owned(), pattern: pattern.to_owned() };
     let request = v1::GrantRoleRequest { grant: Some(grant) };
-    certain(async || access(address).await.grant_role(with_key(by, request.clone())).await).await.map(drop)
+    retry_while_unknown(async || access(address).await.grant_role(with_key(by, request.clone())).await).await.map(drop)
 }
 
 /// Enforces access control and returns the administrator's key.
@@ -159,6 +159,7 @@ async fn jwts_get_the_permissions_of_their_groups() {
     let keys_file = format!("jwt.keys_file={}", keys_file.display());
     let cluster = Cluster::start_one_with(&[&keys_file, "jwt.issuer=https://id.corp", "jwt.audience=quorate"]).await;
     let address = cluster.place(1).client;
+
     let token = |audience: &str, seconds: i64| {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         let claims = serde_json::json!({
@@ -168,6 +169,7 @@ async fn jwts_get_the_permissions_of_their_groups() {
         let key = jsonwebtoken::EncodingKey::from_ec_der(signer.serialized_der());
         jsonwebtoken::encode(&jsonwebtoken::Header::new(jsonwebtoken::Algorithm::ES256), &claims, &key).unwrap()
     };
+
     create(&address, "orders", 1).await;
     let admin = close(&address).await;
     let read = async |token: &str| {
@@ -175,6 +177,7 @@ async fn jwts_get_the_permissions_of_their_groups() {
         let request = v1::ReadRequest { topic: "orders".to_owned(), ..Default::default() };
         Ok::<_, Status>(reader.read(with_key(token, request)).await?.into_inner())
     };
+
     let refused = read(&token("quorate", 600)).await.unwrap_err();
     assert!(refused.message().contains("jwt:alice lacks topics.read on \"orders\""), "{refused}");
     grant(&address, &admin, "group:clerks", "reader", "orders").await.unwrap();
@@ -184,6 +187,7 @@ async fn jwts_get_the_permissions_of_their_groups() {
         assert_eq!(refusal(&refused).1, "UNAUTHENTICATED");
         assert!(refused.message().contains(why), "{refused}");
     }
+
     // The allowed clock skew is one minute, so this token is valid for two more seconds.
     let mut messages = read(&token("quorate", -58)).await.unwrap();
     let ended = tokio::time::timeout(TEST_TIMEOUT, messages.message()).await.unwrap().unwrap_err();
@@ -273,8 +277,8 @@ async fn keys_and_grants_apply_at_every_node_and_revocation_ends_streams() {
     cluster.stop().await;
 }
 
-/// Opens a following read of `orders`. Enforcing access control switches peers to TLS, which interrupts forwarded
-/// streams once, so clients must reopen them.
+/// Opens a read of `orders` that waits for new messages. When access control is enforced, the nodes switch their peer
+/// connections to TLS. That interrupts a forwarded stream once, so this function reopens it.
 async fn follow(address: &str, key: &str) -> Streaming<v1::ReadResponse> {
     let mut reader = ReaderServiceClient::new(nodes::channel(address).await);
     let deadline = Instant::now() + TEST_TIMEOUT;

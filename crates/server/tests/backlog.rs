@@ -61,7 +61,7 @@ async fn backlog_excludes_filtered_out_messages_even_when_no_subscriber_is_conne
     create(&address, "orders", 1).await;
     subscribe(&address, "eu", "orders", "attributes.kind == 'eu'").await;
     publish_all(&address, of_kind("us", 2_000)).await;
-    // Messages with a priority are queued separately, and don't count there either.
+    // Messages with a priority are queued separately. The filter must exclude them from the backlog too.
     publish_all(&address, of_kind("us", 3).into_iter().map(|it| v1::Message { priority: 5, ..it }).collect()).await;
     let idle = status(&address, "eu").await;
     assert_eq!((idle.backlog_messages, idle.oldest_unacknowledged_age, idle.depths), (0, None, vec![]));
@@ -75,7 +75,7 @@ async fn backlog_excludes_filtered_out_messages_even_when_no_subscriber_is_conne
     let labels = "{partition=\"0\",subscription=\"eu\",topic=\"orders\"}";
     assert!(text.contains(&format!("quorate_subscription_backlog_messages{labels} 3\n")), "{text}");
 
-    // Reading the status settled nothing: a new filter applies to all stored messages.
+    // Reading the status has skipped no message for good, so a new filter applies to all stored messages.
     change(&address, "eu", "attributes.kind == 'us'").await;
     assert_eq!(status(&address, "eu").await.backlog_messages, 2_013);
     change(&address, "eu", "attributes.kind == 'eu'").await;
@@ -83,7 +83,7 @@ async fn backlog_excludes_filtered_out_messages_even_when_no_subscriber_is_conne
     let deliveries = stream.at_least(3).await;
     assert_eq!(deliveries.len(), 3);
     assert_eq!(status(&address, "eu").await.backlog_messages, 3, "what is in flight is among it");
-    stream.say(Request::Ack(v1::Ack { ack_ids: ids(&deliveries) })).await;
+    stream.send(Request::Ack(v1::Ack { ack_ids: ids(&deliveries) })).await;
     let settled = async { while status(&address, "eu").await.backlog_messages > 0 {} };
     tokio::time::timeout(nodes::TEST_TIMEOUT, settled).await.expect("what is acknowledged is no backlog");
     drop(stream);
@@ -130,7 +130,8 @@ async fn messages_trimmed_before_any_subscriber_connects_are_counted_as_lost() {
     let removed = tokio::time::timeout(Duration::from_secs(60), trimmed).await.expect("retention removes something");
     assert_eq!(status(&address, "billing").await.lost_total, removed);
 
-    // The lost count remains after a subscriber connects, and also if a seek precedes the first subscriber.
+    // The count of lost messages stays when a subscriber connects. It is also right if the subscription seeks before
+    // its first subscriber.
     let mut stream = Stream::open(&address, "billing", 1).await;
     stream.deliveries().await;
     assert_eq!(status(&address, "billing").await.lost_total, removed);

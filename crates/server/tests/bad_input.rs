@@ -9,7 +9,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::position::Position;
 use tonic::{Code, Status};
 
-/// The expected error: code, reason and a subset of its metadata.
+/// The name of a case, and its expected error: the code, the reason, and a subset of the metadata.
 struct Expected(&'static str, Code, &'static str, &'static [(&'static str, &'static str)]);
 
 fn check(Expected(case, code, reason, facts): &Expected, status: &Status) {
@@ -134,6 +134,7 @@ async fn a_message_that_cannot_be_published_does_not_hold_up_the_others() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     create(&address, "books", 1).await;
+
     let attributes = |count| (0..count).map(|n| (format!("key-{n}"), "value".to_owned())).collect();
     let large = v1::Message { data: vec![0; (1 << 20) + 1].into(), ..Default::default() };
     let at_bound = v1::Message { data: vec![0; 1 << 20].into(), ..Default::default() };
@@ -159,10 +160,12 @@ async fn a_message_that_cannot_be_published_does_not_hold_up_the_others() {
         (at_bound, None),
         (v1::Message { attributes: attributes(100), ..message("also good") }, None),
     ];
+
     let messages = cases.iter().map(|(message, _)| message.clone()).collect();
     let request = v1::PublishRequest { topic: "books".to_owned(), partition: None, messages };
     let results = nodes::publisher(&address).await.publish(request).await.unwrap().into_inner().results;
     assert_eq!(results.len(), cases.len());
+
     for (position, (result, (_, expected))) in results.into_iter().zip(&cases).enumerate() {
         match (published(result), expected) {
             (Ok(_), None) => {}

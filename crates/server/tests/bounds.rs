@@ -41,7 +41,7 @@ async fn watch_with_retries(channel: &Channel) -> Streaming<v1::WatchClusterResp
     tokio::time::timeout(TEST_TIMEOUT, attempts).await.expect("there is room again")
 }
 
-/// A connection from another address of this machine.
+/// Connects from `source`, another loopback address of this machine.
 async fn connect_from(source: &str, address: &str) -> io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
     socket.bind(format!("{source}:0").parse().unwrap())?;
@@ -117,7 +117,8 @@ async fn connections_per_node_are_limited() {
     let cluster = Cluster::start_one_with(&["limits.connections=3"]).await;
     let address = cluster.place(1).client;
     let client = channel(&address).await;
-    // The channel used during startup may still be closing, and counts until it is closed.
+    // Retry until two connections are accepted. The test's channel from the node's start may still be closing, and
+    // counts until it is closed.
     let mut kept = Vec::new();
     while kept.len() < 2 {
         let mut connection = connect_from("127.0.0.10", &address).await.unwrap();
@@ -176,7 +177,7 @@ async fn partitions_per_node_are_limited() {
     topics.create_topic(topic(1)).await.unwrap();
     let (_, reason, facts) = refusal(&topics.update_topic(resizing("films", "partitions", 2)).await.unwrap_err());
     assert_eq!((reason.as_str(), facts["field"].as_str()), ("TOO_MANY_PARTITIONS", "partitions"));
-    // At the limit, an update that adds nothing passes, as the retry of an earlier growth must.
+    // At the limit, an update that adds no partition succeeds. Otherwise the retry of a successful update would fail.
     topics.update_topic(resizing("books", "partitions", 3)).await.unwrap();
     // At the limit, creating an existing topic still reports that it exists.
     assert_eq!(refusal(&topics.create_topic(topic(1)).await.unwrap_err()).1, "TOPIC_EXISTS");
@@ -226,15 +227,17 @@ async fn a_higher_replication_factor_counts_against_partitions_per_node_before_i
 
 #[tokio::test(flavor = "multi_thread")]
 async fn publishes_beyond_the_in_flight_byte_limit_are_refused_as_overloaded() {
-    // The minimum setting: one batch of the maximum size.
+    // This is the smallest valid limit: one batch of the maximum size.
     let bytes = 18 << 20;
     let in_flight = format!("limits.in_flight_bytes={bytes}");
     let cluster = Cluster::start_one_with(&[&in_flight, "limits.receive_bytes=1073741824"]).await;
     let address = cluster.place(1).client;
+
     let topic = v1::Topic { max_message_bytes: 16 << 20, ..create(&address, "books", 1).await };
     let update_mask = Some(prost_types::FieldMask { paths: vec!["max_message_bytes".to_owned()] });
     let update = v1::UpdateTopicRequest { topic: Some(topic), update_mask, ..Default::default() };
     nodes::topics(&address).await.update_topic(update).await.unwrap();
+
     let message = v1::Message { data: vec![7; 10 << 20].into(), ..Default::default() };
     let request = v1::PublishRequest { topic: "books".to_owned(), partition: None, messages: vec![message] };
     // Ten concurrent batches exceed the limit. Each is accepted or refused with a reason; none waits or is lost.
@@ -243,6 +246,7 @@ async fn publishes_beyond_the_in_flight_byte_limit_are_refused_as_overloaded() {
         let address = address.clone();
         async move { nodes::publisher(&address).await.publish(request).await.unwrap().into_inner() }
     });
+
     let mut taken = 0;
     for response in futures::future::join_all(sends).await {
         match nodes::published(response.results.into_iter().next().unwrap()) {

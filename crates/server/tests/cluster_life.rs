@@ -17,7 +17,7 @@ use quorate_proto::v1::position::Position;
 use quorate_proto::v1::read_response::Content;
 use quorate_storage::{Checkpoint, EntryId, RowOp, StateStore, Storage, StorageError, Table};
 
-/// Nodes of all replicas of a topic's partitions.
+/// For each partition of a topic, the nodes that have its replicas.
 fn holders(map: &v1::ClusterMap, topic: &str) -> Vec<Vec<u64>> {
     let topic = map.topics.iter().find(|it| it.name == topic).unwrap();
     topic.partitions.iter().map(|partition| partition.replica_node_ids.clone()).collect()
@@ -110,7 +110,7 @@ async fn a_lost_node_is_replaced_in_partitions_and_the_metadata_group() {
     assert_eq!(failure.reason.as_str(), "NODE_REMOVED", "{failure}");
     refused.shutdown().await;
 
-    // The new node and one initial voter form a majority of every group.
+    // The new node and one initial voter form a majority of every Raft group.
     cluster.stop_node(1).await;
     let second = cluster.place(2).client;
     for partition in 0..4 {
@@ -121,7 +121,8 @@ async fn a_lost_node_is_replaced_in_partitions_and_the_metadata_group() {
     cluster.stop().await;
 }
 
-/// The leader's node reports only changes, and nothing changes after the move.
+/// The leader's node announces its leadership only when that changes, and nothing changes after the move. So a node
+/// that forgot the leader along with its replica would never learn it again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_knows_the_leader_of_a_partition_after_its_own_replica_has_moved_away() {
     let cluster = Cluster::start_with_voters(4, 3).await;
@@ -135,7 +136,8 @@ async fn a_node_knows_the_leader_of_a_partition_after_its_own_replica_has_moved_
     let to_node_id = (1..=4).find(|node| !before.contains(node)).unwrap();
     let address = cluster.place(from_node_id).client;
     let groups = cluster.nodes[&from_node_id].groups();
-    // A replica takes its leader out of the cache when its last handle is dropped. This handle delays that.
+    // When the last handle of a replica is dropped, the node forgets the replica's leader. This handle delays that
+    // until the move is over.
     let replica = nodes::eventually("the replica opens", async || groups.get(group)).await;
 
     let request = v1::MoveReplicaRequest { topic: "books".to_owned(), from_node_id, to_node_id, ..Default::default() };
@@ -184,7 +186,7 @@ async fn damaged_partition_and_metadata_replicas_are_rebuilt() {
     storage.give_up(given_up, &StorageError::Hole { replica: given_up, expected: 3 }).await.unwrap();
     storage.close().await;
 
-    // The node is ready once it has all assigned replicas. The two rebuilt ones have new ids.
+    // The node is ready once it has all its assigned replicas again. The rebuilt replicas have new ids.
     cluster.start_node(3).await;
     nodes::ready(&third).await;
     let has_metadata = async {
@@ -227,7 +229,7 @@ async fn restart_with_a_damaged_leader(group: GroupId) {
     create(&cluster.place(1).client, "books", 1).await;
     publish_with_retries(&cluster.place(1).client, "books", 0, "before").await;
     let maps = cluster.nodes[&1].groups().get(GroupId::METADATA).unwrap().cluster_map().unwrap();
-    // Any other leader would transfer leadership while the nodes stop.
+    // Wait for the preferred leader. Any other leader would transfer its leadership while the nodes stop.
     let leader = nodes::eventually("all replicas follow the preferred leader", async || {
         let preferred = maps.borrow().group(group)?.preferred_leader()?;
         let mut leaders = cluster.nodes.values().map(|node| node.groups().get(group)?.leadership().leader);
@@ -242,7 +244,7 @@ async fn restart_with_a_damaged_leader(group: GroupId) {
     storage.give_up(damaged, &StorageError::Hole { replica: damaged, expected: 3 }).await.unwrap();
     storage.close().await;
 
-    // Its node is up first, so the others never see it down.
+    // Start the former leader's node first, so that the other nodes never see it as down.
     for id in [leader].into_iter().chain((1..=3).filter(|id| *id != leader)) {
         cluster.start_node(id).await;
     }
@@ -311,7 +313,7 @@ async fn damage_found_by_a_reader_rebuilds_the_replica_without_a_restart() {
     let first = cluster.place(1).client;
     let third = cluster.place(3).client;
     create(&first, "books", 1).await;
-    // Enough entries to close a block of the offset index.
+    // Publish enough entries to complete a block of the offset index.
     for _ in 0..70 {
         publish_with_retries(&first, "books", 0, "read").await;
     }
@@ -320,7 +322,8 @@ async fn damage_found_by_a_reader_rebuilds_the_replica_without_a_restart() {
     for id in 1..=3 {
         cluster.stop_node(id).await;
     }
-    // Node 3 loses its offset index, which needs a rebuild. It also has the only copy of one entry.
+    // Node 3 loses its offset index, so its replica must be rebuilt. Nodes 1 and 2 lose one log entry, so the damaged
+    // replica has the only copy of that entry.
     let mut damaged = ReplicaId::new(0);
     for id in 1..=3 {
         let storage = cluster.storage(id).await;
@@ -360,7 +363,8 @@ async fn damage_found_by_a_reader_rebuilds_the_replica_without_a_restart() {
     cluster.stop().await;
 }
 
-/// Messages from the old leader may arrive after its replica is removed. Followers must not accept it as leader again.
+/// Raft messages from the old leader may arrive after its replica is removed. Followers must not accept it as leader
+/// again.
 #[tokio::test(flavor = "multi_thread")]
 async fn rebuilding_the_leaders_replica_elects_another_leader() {
     let cluster = Cluster::start(3).await;
@@ -452,8 +456,8 @@ async fn a_restarted_node_gets_its_leadership_back_only_after_it_has_been_up_for
     let [preferred, next, _] = map.topics[0].partitions[0].replica_node_ids[..] else { panic!("three replicas") };
     let other = cluster.place(next).client;
 
-    // Let the leadership settle first: during a handover between the other two, any replica with the whole log may win
-    // an election.
+    // Wait until the next replica leads. During a transfer between the other two replicas, any replica with the whole
+    // log could win an election, including the restarted one.
     cluster.stop_node(preferred).await;
     watch_until(&other, |map| led_by(map) == next).await;
     cluster.start_node(preferred).await;
@@ -465,7 +469,8 @@ async fn a_restarted_node_gets_its_leadership_back_only_after_it_has_been_up_for
     let begun = Instant::now();
     cluster.start_node(preferred).await;
     watch_until(&other, |map| led_by(map) == preferred).await;
-    // A replica that isn't ready to take over would leave the partition without a leader for seconds.
+    // The wait matters: a transfer to a replica that isn't ready would leave the partition without a leader for
+    // seconds.
     assert!(begun.elapsed() >= Duration::from_secs(4), "it leads after {:?}", begun.elapsed());
     cluster.stop().await;
 }

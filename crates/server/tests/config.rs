@@ -66,7 +66,8 @@ fn an_explicitly_configured_limit_is_divided_among_callers_only_with_share_confi
     assert!(configured.readers && configured.receive_bytes && !configured.requests, "{configured:?}");
     assert_eq!(unshared(&["limits.readers=9", "limits.share_configured=true"]), Default::default());
 
-    // Three quarters of each total are at least the ninths that one caller has got before there were shares.
+    // A caller may use three quarters of a limit. By default, that must be at least what a single caller could use
+    // before limits were divided among callers: one ninth of the memory budget for each of the two.
     let LimitsConfig { receive_bytes, in_flight_bytes: ninth, .. } = load(LEAST, &[], &[]).unwrap().limits;
     assert!(receive_bytes / 4 * 3 >= ninth && (receive_bytes + ninth) / 4 * 3 >= 2 * ninth);
 }
@@ -108,7 +109,7 @@ fn an_unknown_config_key_is_rejected_with_a_suggestion() {
     let text = refused(LEAST, &[], &["detection.hartbeat_ms=5"]);
     assert!(text.contains("flag --set") && text.ends_with("did you mean detection.heartbeat_ms?"), "{text}");
 
-    // CLI variables are ignored.
+    // The environment variables of the command line's client commands are ignored.
     assert!(load(LEAST, &[("QUORATE_SERVER", "127.0.0.1:1")], &[]).is_ok());
 }
 

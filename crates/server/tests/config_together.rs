@@ -40,10 +40,12 @@ fn settings_that_contradict_each_other_are_refused_with_both_values() {
         ("node.kafka_address=kafka-1:9092", "node.kafka_address: needs listen.kafka"),
         ("cluster.join=a:1", "cluster.join: can't be combined with cluster.voters"),
     ];
+
     for (flag, expected) in cases {
         let text = load(&[flag]).expect_err("refused").to_string();
         assert!(text.contains(expected), "{flag}: {text}");
     }
+
     // Port 0 never conflicts, and neither does the same port on different addresses.
     for settings in [
         ["listen.client=127.0.0.1:0", "listen.peer=127.0.0.1:0"],
@@ -110,7 +112,7 @@ fn a_port_in_use_causes_a_warning() {
 #[test]
 fn two_listeners_on_one_port_cause_a_warning_for_any_address_notation() {
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    // A short way to write 127.0.0.1.
+    // `127.1` is a short way to write 127.0.0.1.
     let [client, peer] = [format!("listen.client=127.0.0.1:{free}"), format!("listen.peer=127.1:{free}")];
     let report = checked(Path::new("/tmp/no-such-directory"), &[&client, &peer, "listen.metrics="]).unwrap();
     let expected = format!("warning: listen.peer: cannot listen on 127.1:{free} now: the port is in use");

@@ -1,4 +1,5 @@
-//! A delay beyond the retention costs no valid message of a client that can't send the rest again.
+//! A message whose delay exceeds its topic's retention is refused. But older clients can't resend the other messages of
+//! its batch or transaction, so for them the broker accepts the message and counts it.
 
 #![allow(clippy::unwrap_used)]
 

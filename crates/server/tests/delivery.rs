@@ -24,7 +24,7 @@ async fn subscribe_with(address: &str, name: &str, topic: &str, dead_letters: Op
         name: name.to_owned(),
         topic: topic.to_owned(),
         retry_policy: Some(retry_policy),
-        // Pulled messages that are never settled are redelivered soon.
+        // The deadline is short, so that pulled messages that are never settled are redelivered soon.
         ack_deadline: Some(prost_types::Duration { seconds: 1, nanos: 0 }),
         dead_letter_policy: dead_letters.map(|(topic, attempts)| v1::DeadLetterPolicy {
             topic: topic.to_owned(),
@@ -61,7 +61,7 @@ async fn every_subscription_gets_every_message_and_its_subscribers_share_them() 
     subscribe(&address(1), "billing", "orders").await;
     subscribe(&address(2), "shipping", "orders").await;
 
-    // One subscriber at each node: most partitions are led elsewhere.
+    // Connect one subscriber to each node, so that most deliveries are forwarded from another node's leader.
     let mut billing = Vec::new();
     for id in 1..=3 {
         billing.push(Stream::open(&address(id), "billing", 100).await);
@@ -71,16 +71,16 @@ async fn every_subscription_gets_every_message_and_its_subscribers_share_them() 
         let mine = stream.at_least(100).await;
         assert!(mine.iter().all(|delivery| delivery.delivery_attempt == 1));
         seen.append(&mut texts(&mine));
-        stream.say(Request::Ack(v1::Ack { ack_ids: ids(&mine) })).await;
+        stream.send(Request::Ack(v1::Ack { ack_ids: ids(&mine) })).await;
     }
     assert_eq!(seen.len(), 300, "each got a hundred others");
     let mut shipping = Stream::open(&address(3), "shipping", 1_000).await;
     assert_eq!(texts(&shipping.at_least(300).await).len(), 300);
 
-    // One subscription has settled everything, the other nothing.
+    // A subscriber of `billing` gets only new messages from now on, because all earlier ones are acknowledged.
     for id in 1..=3 {
         publish_with_retries(&address(id), "orders", 0, "one more").await;
-        billing[0].say(Request::Credit(v1::Credit { messages: 1, bytes: 1, taken: 0, ends: false })).await;
+        billing[0].send(Request::Credit(v1::Credit { messages: 1, bytes: 1, taken: 0, ends: false })).await;
         assert_eq!(texts(&billing[0].at_least(1).await), BTreeSet::from(["one more".to_owned()]));
     }
     assert_eq!(billing[0].settled.len(), 100);
@@ -103,7 +103,7 @@ async fn closing_a_stream_counts_no_attempt_for_deliveries_that_were_only_prefet
         subscribe(&address, &name, "orders").await;
         let mut stream = Stream::open_prefetching(&address, &name, 2).await;
         stream.at_least(2).await;
-        stream.say(Request::Credit(v1::Credit { taken, ..Default::default() })).await;
+        stream.send(Request::Credit(v1::Credit { taken, ..Default::default() })).await;
         stream.close().await;
 
         let mut again = Stream::open_prefetching(&address, &name, 2).await.at_least(2).await;
@@ -118,7 +118,8 @@ async fn an_idle_remote_partition_does_not_withhold_a_streams_credit() {
     let cluster = Cluster::start(3).await;
     create(&cluster.place(1).client, "orders", 2).await;
     publish_with_retries(&cluster.place(1).client, "orders", 0, "first").await;
-    // At least two of the nodes don't lead partition 0, and lend it all bytes with their only message.
+    // At least two of the nodes don't lead partition 0. Their streams lend all their byte credit to its leader, along
+    // with their credit for one message, and need those bytes back for partition 1.
     let mut streams = Vec::new();
     for id in 1..=3 {
         let address = cluster.place(id).client;
@@ -126,12 +127,12 @@ async fn an_idle_remote_partition_does_not_withhold_a_streams_credit() {
         subscribe(&address, &name, "orders").await;
         let mut stream = Stream::open(&address, &name, 1).await;
         let first = stream.at_least(1).await;
-        stream.say(Request::Ack(v1::Ack { ack_ids: ids(&first) })).await;
+        stream.send(Request::Ack(v1::Ack { ack_ids: ids(&first) })).await;
         streams.push(stream);
     }
     publish_with_retries(&cluster.place(1).client, "orders", 1, "second").await;
     for mut stream in streams {
-        stream.say(Request::Credit(v1::Credit { messages: 1, bytes: 0, taken: 0, ends: false })).await;
+        stream.send(Request::Credit(v1::Credit { messages: 1, bytes: 0, taken: 0, ends: false })).await;
         assert_eq!(texts(&stream.at_least(1).await), BTreeSet::from(["second".to_owned()]));
     }
     cluster.stop().await;
@@ -176,7 +177,7 @@ async fn leader_failures_redeliver_exactly_the_unacknowledged_messages() {
     while rest.len() < expected.len() {
         let deliveries = again.deliveries().await;
         rest.append(&mut texts(&deliveries));
-        again.say(Request::Ack(v1::Ack { ack_ids: ids(&deliveries) })).await;
+        again.send(Request::Ack(v1::Ack { ack_ids: ids(&deliveries) })).await;
     }
     assert_eq!(rest, texts(&expected));
     drop(again);
@@ -194,11 +195,11 @@ async fn nacked_messages_are_redelivered_with_attempt_count_and_reason() {
     let mut stream = Stream::open(&address, "billing", 10).await;
     let first = stream.at_least(2).await;
     let error = "no such customer".to_owned();
-    stream.say(Request::Nack(v1::Nack { ack_ids: ids(&first[..1]), error, ..Default::default() })).await;
+    stream.send(Request::Nack(v1::Nack { ack_ids: ids(&first[..1]), error, ..Default::default() })).await;
     let second = stream.at_least(1).await;
     assert_eq!((second[0].delivery_attempt, second[0].last_error.as_str()), (2, "no such customer"));
     let untouched = v1::Nack { ack_ids: ids(&second), untouched: true, ..Default::default() };
-    stream.say(Request::Nack(untouched)).await;
+    stream.send(Request::Nack(untouched)).await;
     let third = stream.at_least(1).await;
     assert_eq!(third[0].delivery_attempt, 2, "an attempt that wasn't made doesn't count");
 
@@ -206,7 +207,8 @@ async fn nacked_messages_are_redelivered_with_attempt_count_and_reason() {
     let outcomes = acknowledge(&address, "billing", vec![ids(&first)[0].clone(), ids(&third)[0].clone()]).await;
     assert_eq!(outcomes, [v1::Outcome::LeaseLost, v1::Outcome::Done]);
 
-    // An ack id from a later term: this leader may be stale, so it can't report an outcome.
+    // Forge an ack id from a later Raft term. To the leader it means that it may have been replaced, so it can't report
+    // an outcome.
     let later = quorate_model::AckId::parse(&ids(&first)[1]).unwrap();
     let later = quorate_model::AckId { term: later.term + 1, ..later }.to_string();
     assert_eq!(acknowledge(&address, "billing", vec![later]).await, [v1::Outcome::Unknown]);
@@ -237,9 +239,10 @@ async fn messages_nacked_too_often_are_dead_lettered_once() {
         let before = returned;
         returned += deliveries.len();
         let error = "cannot be billed".to_owned();
-        stream.say(Request::Nack(v1::Nack { ack_ids: ids(&deliveries), error, ..Default::default() })).await;
+        stream.send(Request::Nack(v1::Nack { ack_ids: ids(&deliveries), error, ..Default::default() })).await;
         if before < 20 && returned >= 20 {
-            // The new leaders continue from the same state.
+            // Restart a node after the first round of nacks. The new leaders of its partitions must keep the counts of
+            // attempts.
             cluster.stop_node(2).await;
             cluster.start_node(2).await;
         }
@@ -335,11 +338,13 @@ async fn a_subscriber_crash_dead_letters_a_message_only_in_a_last_attempt_that_r
         let mut stream = Stream::open_prefetching(&address, "billing", 1).await;
         let delivery = stream.deliveries().await.remove(0);
         seen.push((delivery.delivery_attempt, delivery.last_error));
-        stream.say(Request::Credit(v1::Credit { taken: 1, ..Default::default() })).await;
+        stream.send(Request::Credit(v1::Credit { taken: 1, ..Default::default() })).await;
         if let Some(error) = error {
             let ack_ids = vec![delivery.ack_id];
             let pause = Some(Duration::ZERO.try_into().unwrap());
-            stream.say(Request::Nack(v1::Nack { ack_ids, pause, error: error.to_owned(), ..Default::default() })).await;
+            stream
+                .send(Request::Nack(v1::Nack { ack_ids, pause, error: error.to_owned(), ..Default::default() }))
+                .await;
         }
         stream.close().await;
     }

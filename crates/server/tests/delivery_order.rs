@@ -31,8 +31,8 @@ async fn publish(
     response.into_inner().results.into_iter().map(published).collect()
 }
 
-/// Pulls and acknowledges messages, and returns them in their order. One whose leader changed in between is left out:
-/// it is redelivered.
+/// Pulls and acknowledges messages, and returns their texts in the order of delivery. A message is left out if its
+/// leader changed before the acknowledgement, because it will be redelivered.
 async fn take(address: &str, subscription: &str, wait: Duration) -> Vec<String> {
     let mut client = SubscriberServiceClient::new(nodes::channel(address).await);
     let wait = Some(wait.try_into().unwrap());
@@ -126,7 +126,8 @@ async fn a_backlog_in_the_first_releases_format_is_delivered_in_the_expected_ord
     let all = vec![0]..vec![0xff; 8];
     let limit = ScanLimit { rows: usize::MAX, bytes: u64::MAX };
     let rows = storage.reader().scan(Table::State, all, limit, Direction::Forward).await.unwrap();
-    // The key is: replica, row tag, lane, due time, offset.
+    // Remove the locations from the rows that index these messages. Such a row's key consists of the replica, the row's
+    // tag (3), the lane, the due time and the offset.
     let places = rows.into_iter().filter(|(key, value)| key.len() == 26 && key[8] == 3 && !value.is_empty());
     let without_value =
         |(key, _): (Bytes, Bytes)| RowOp::Put { table: Table::State, key: key.to_vec(), value: Bytes::new() };
@@ -193,7 +194,7 @@ async fn a_leader_whose_clock_is_wrong_delivers_delayed_messages_in_time() {
     nodes::ready(&cluster.place(2).client).await;
     let transfer = v1::TransferLeaderRequest { topic: "orders".to_owned(), partition: 0, target_node_id: 2 };
     let give_up_at = SystemTime::now() + TEST_TIMEOUT;
-    // Until its replica has caught up.
+    // The transfer is refused until the replica of node 2 has caught up.
     while nodes::clusters(&address).await.transfer_leader(transfer.clone()).await.is_err() {
         assert!(SystemTime::now() < give_up_at, "node 2 doesn't lead");
         tokio::time::sleep(Duration::from_millis(50)).await;

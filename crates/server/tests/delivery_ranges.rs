@@ -34,7 +34,7 @@ fn whole(range: &v1::DeliveryRange) -> v1::AckRange {
 async fn acknowledge(stream: &mut Stream, ranges: Vec<v1::AckRange>) -> Vec<v1::Outcome> {
     let count = ranges.iter().map(|range| 1 + range.following as usize).sum();
     let mut outcomes = Vec::new();
-    stream.say(Request::AckRanges(v1::AckRanges { ranges })).await;
+    stream.send(Request::AckRanges(v1::AckRanges { ranges })).await;
     while outcomes.len() < count {
         let Response::SettlementRanges(more) = stream.next().await.unwrap() else { panic!("expected settlements") };
         for range in more.ranges {
@@ -94,7 +94,7 @@ async fn messages_of_a_delivery_range_can_be_consumed_and_acknowledged_individua
     let mut stream = Stream::open_with_ranges(&address, "billing", 5).await;
     let delivered = ranges(&mut stream, 5).await;
     assert_eq!(lengths(&delivered), [5]);
-    stream.say(Request::Credit(v1::Credit { taken: 4, ..Default::default() })).await;
+    stream.send(Request::Credit(v1::Credit { taken: 4, ..Default::default() })).await;
     let second = AckId::parse(&whole(&delivered[0]).ack_id).unwrap().next_in_range().unwrap();
     let middle = v1::AckRange { ack_id: second.to_string(), following: 1 };
     assert_eq!(acknowledge(&mut stream, vec![middle]).await, [v1::Outcome::Done; 2]);
@@ -140,7 +140,7 @@ async fn ack_ranges_are_refused_above_the_limit_or_on_a_stream_without_range_sup
         cases.push((Stream::open_with_ranges(&address, "billing", 0).await, request(following), "1 to 1000"));
     }
     for (mut stream, request, expected) in cases {
-        stream.say(request).await;
+        stream.send(request).await;
         let status = stream.next().await.unwrap_err();
         let (code, _, facts) = refusal(&status);
         assert_eq!((code, facts["field"].as_str()), (Code::InvalidArgument, "ack_ranges"));
@@ -159,11 +159,11 @@ async fn a_stream_that_never_reports_consumed_deliveries_is_closed_without_messa
     let credit = |messages| Request::Credit(v1::Credit { taken: 0, messages, bytes: 1 << 30, ends: false });
     let mut stream = Stream::open_with_ranges(&address, "billing", 0).await;
     for _ in 0..LIMIT / 1_000 {
-        stream.say(credit(1_000)).await;
+        stream.send(credit(1_000)).await;
         let delivered = ranges(&mut stream, 1_000).await;
         assert_eq!(acknowledge(&mut stream, delivered.iter().map(whole).collect()).await, [v1::Outcome::Done; 1_000]);
     }
-    stream.say(credit(1)).await;
+    stream.send(credit(1)).await;
     ranges(&mut stream, 1).await;
     let status = stream.next().await.unwrap_err();
     let (_, reason, facts) = refusal(&status);

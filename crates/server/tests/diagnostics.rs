@@ -12,7 +12,7 @@ use crate::access::{close, grant, key, with_key};
 use crate::nodes::stream::Stream;
 use crate::nodes::{self, Cluster, create, eventually, publish, refusal};
 
-/// A caller of one node.
+/// A client of one node's diagnostics service, with its API key.
 struct Caller {
     client: DiagnosticsServiceClient<Channel>,
     key: String,

@@ -8,7 +8,8 @@ use quorate_model::GroupId;
 use quorate_proto::v1;
 use quorate_proto::v1::message_service_client::MessageServiceClient;
 
-/// Free space in MiB at which leaders refuse messages, and at which followers do.
+/// Free space in MiB. At `LOW`, leaders refuse to take new messages. At `FULL`, followers also refuse to replicate
+/// them.
 const LOW: Option<u64> = Some(2_300);
 const FULL: Option<u64> = Some(1_000);
 
@@ -64,7 +65,7 @@ async fn a_replica_with_a_full_disk_lags_and_then_catches_up() {
     let leader = map.topics[0].partitions[0].leader_node_id;
     let address = cluster.place(leader).client;
     let follower = 1 + leader % 3;
-    // Disk monitoring continues even if the first check fails.
+    // The node starts with a disk whose free space can't be read. It must keep checking after that failure.
     cluster.stop_node(follower).await;
     cluster.fill_disks(&[follower], None);
     cluster.start_node(follower).await;

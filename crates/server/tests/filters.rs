@@ -73,7 +73,7 @@ fn text(delivery: &v1::Delivery) -> String {
 }
 
 async fn acknowledge(stream: &Stream, deliveries: &[v1::Delivery]) {
-    stream.say(Request::Ack(v1::Ack { ack_ids: ids(deliveries) })).await;
+    stream.send(Request::Ack(v1::Ack { ack_ids: ids(deliveries) })).await;
 }
 
 /// Receives and acknowledges messages until `last` arrives.
@@ -144,7 +144,7 @@ async fn thousands_of_filtered_out_messages_use_none_of_a_subscribers_credit() {
         let deliveries = stream.deliveries().await;
         assert_eq!(deliveries.iter().map(text).collect::<Vec<_>>(), [format!("rare {number}")]);
         acknowledge(&stream, &deliveries).await;
-        stream.say(Request::Credit(v1::Credit { messages: 1, bytes: 1 << 20, taken: 0, ends: false })).await;
+        stream.send(Request::Credit(v1::Credit { messages: 1, bytes: 1 << 20, taken: 0, ends: false })).await;
     }
 
     // All skipped messages are counted, including the one on which the filter fails.
@@ -183,17 +183,18 @@ async fn a_filter_change_applies_to_messages_not_yet_reached() {
     };
     publish(&address, "orders", line(0, 400).collect()).await;
 
-    // A nacked message is redelivered before later messages of its key, with no coffee messages in between.
+    // A nacked message is redelivered before the later messages of its key. The filter still skips the key's `coffee`
+    // messages.
     let mut stream = Stream::open(&address, "tea", 1).await;
     let first = stream.deliveries().await;
     assert_eq!(first.iter().map(text).collect::<Vec<_>>(), ["tea 0"]);
-    stream.say(Request::Nack(v1::Nack { ack_ids: ids(&first), ..Default::default() })).await;
-    stream.say(Request::Credit(v1::Credit { messages: 1_000, bytes: 1 << 20, taken: 0, ends: false })).await;
+    stream.send(Request::Nack(v1::Nack { ack_ids: ids(&first), ..Default::default() })).await;
+    stream.send(Request::Credit(v1::Credit { messages: 1_000, bytes: 1 << 20, taken: 0, ends: false })).await;
     let second = stream.deliveries().await;
     assert_eq!((text(&second[0]), second[0].delivery_attempt), ("tea 0".to_owned(), 2));
 
-    // The new filter applies to queued messages, most of which are read from the log again. Skipped messages stay
-    // skipped.
+    // Change the filter while the key's `tea` messages are queued. Most of them must be read from the log again, and
+    // are delivered all the same. The `coffee` messages that were skipped stay skipped.
     change(&address, "tea", "attributes.kind == 'coffee'").await.unwrap();
     publish(&address, "orders", line(400, 410).collect()).await;
     acknowledge(&stream, &second).await;
@@ -319,7 +320,8 @@ async fn a_filter_dry_run_counts_matches_and_changes_nothing() {
         assert_eq!(message.attributes, BTreeMap::from([("kind".to_owned(), "eu".to_owned())]));
         assert!(message.data.is_empty(), "the data isn't shown");
     }
-    // Test by subscription, with its own filter or another. Each partition is sampled equally.
+    // A dry run can name a subscription, and use its filter or another one. It takes equally many messages from each
+    // partition.
     let own = test(&address, Source::Subscription("eu".to_owned()), "", 1_000).await.unwrap();
     assert_eq!((own.tested, own.matched), (400, 200));
     let other = test(&address, Source::Subscription("eu".to_owned()), "true", 10).await.unwrap();

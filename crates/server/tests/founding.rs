@@ -41,7 +41,7 @@ impl Log {
     }
 }
 
-/// Returns the error for creating a topic without a quorum.
+/// Tries to create a topic without a quorum. Returns the error's message and metadata, and how long the call took.
 async fn refused_create(address: &str) -> (String, std::collections::BTreeMap<String, String>, Duration) {
     let topic = v1::Topic { name: "early".to_owned(), partitions: Some(1), ..Default::default() };
     let request = v1::CreateTopicRequest { topic: Some(topic), request_id: String::new() };
@@ -78,7 +78,7 @@ async fn a_cluster_without_a_majority_names_the_nodes_that_it_lacks() {
     // The error must arrive before the clients' timeout of 5 s per attempt.
     assert!(took < Duration::from_secs(2), "{took:?}");
 
-    // Two of three aren't enough: the third may belong to a cluster that exists.
+    // Two of three nodes can't bootstrap the cluster, because the third might belong to a cluster that exists already.
     cluster.start_node(2).await;
     log.shows(&format!("and there is no connection to node 3 ({})", third.peer)).await;
     cluster.start_node(3).await;

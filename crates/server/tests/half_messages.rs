@@ -1,4 +1,5 @@
-//! A half message keeps the topics that it names, and a decision reports what hasn't arrived.
+//! The topics that a half message names can't be deleted until it is decided. A decision reports how many of its
+//! messages haven't reached their topics yet.
 
 #![allow(clippy::unwrap_used)]
 
@@ -111,7 +112,8 @@ async fn a_half_message_whose_check_could_never_be_published_is_refused_and_not_
     let checked = v1::Hold { check_topic: "checks".to_owned(), ..Default::default() };
     let minute = Some(prost_types::Duration { seconds: 60, nanos: 0 });
     let too_late = v1::Hold { check_after: minute, expire_after: minute, ..checked.clone() };
-    // A check adds two attributes to the first message.
+    // The message that the broker publishes to the check topic is the first message with two more attributes, which
+    // would exceed the limit.
     let attributes = (1..quorate_model::limits::ATTRIBUTES_MAX).map(|n| (format!("a{n}"), "x".to_owned())).collect();
     let crowded = v1::Message { attributes, ..nodes::message("a") };
     for (options, message, expected) in [

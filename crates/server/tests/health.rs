@@ -62,7 +62,8 @@ async fn every_service_that_is_served_has_a_status_and_others_are_unknown() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn health_watchers_see_a_shutdown_and_do_not_delay_it() {
-    // A stream that is still open when this time is over would be cut off.
+    // The node waits this long for open streams when it stops. So the test notices if the watchers' streams don't end
+    // by themselves.
     let mut cluster = Cluster::start_one_with(&["limits.drain_ms=60000"]).await;
     let address = cluster.place(1).client;
     let mut watchers = Vec::new();
@@ -133,7 +134,8 @@ async fn the_readiness_probe_with_reserve_lets_only_one_node_at_a_time_stop() {
     let [first, second, third] = [1, 2, 3].map(|id| cluster.nodes[&id].addresses().metrics.clone().unwrap());
     let is_ok = |answer: &str| answer.starts_with("HTTP/1.1 200");
 
-    // The first node doesn't use its turn, so the others must get theirs when its time is over.
+    // With `reserve`, a node takes the turn to stop for that long. The first node doesn't stop, so another node must
+    // get the turn after one second.
     assert!(is_ok(&get(&first, "/readyz/replicas?wait=30&reserve=1").await));
     let one_of_two = async {
         loop {
@@ -160,7 +162,7 @@ async fn the_readiness_probe_with_reserve_lets_only_one_node_at_a_time_stop() {
     let again = get(if holder == 2 { &second } else { &third }, "/readyz/replicas?wait=30&reserve=1h").await;
     assert!(is_ok(&again), "{again}");
 
-    // The turn passes on when its holder is back, long before the hour is over.
+    // The turn is released when its holder has restarted, long before the hour is over.
     cluster.stop_node(holder).await;
     assert!(!is_ok(&get(&first, "/readyz/replicas?reserve=1h").await));
     cluster.start_node(holder).await;
@@ -171,7 +173,7 @@ async fn the_readiness_probe_with_reserve_lets_only_one_node_at_a_time_stop() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_joining_node_answers_its_probes_and_does_not_delay_the_stop_hook() {
-    // The only node of the cluster starts after the probes.
+    // Node 2 stays in the middle of joining, because the cluster's only node starts only after the probes.
     let mut cluster = Cluster::prepare(1);
     let [client, peer, metrics] = [(); 3].map(|()| nodes::TestEnv::default().reserve());
     cluster.places.push(nodes::Place { id: 2, client, peer });
@@ -186,7 +188,7 @@ async fn a_joining_node_answers_its_probes_and_does_not_delay_the_stop_hook() {
         }
         cluster.try_start(1, &[]).await
     };
-    // A start that is cancelled would still be closing its database when the process exits.
+    // Let node 2 finish its start. A cancelled start would still be closing its database when the process exits.
     let (second, first) = tokio::join!(cluster.try_start(2, &settings), probing);
     cluster.nodes.extend([(1, first.unwrap()), (2, second.unwrap())]);
     cluster.stop().await;

@@ -16,7 +16,7 @@ const PUBLISH_STREAM: &str = "/quorate.v1.PublisherService/PublishStream";
 const PUBLISH: &str = "/quorate.v1.PublisherService/Publish";
 const READ: &str = "/quorate.v1.ReaderService/Read";
 
-/// Attackers come from another address than good clients.
+/// Connects from another loopback address than the well-behaved clients use.
 async fn connect(address: &str) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.66:0".parse().unwrap()).unwrap();
@@ -39,7 +39,7 @@ fn request(address: &str, path: &str) -> Request<()> {
         .unwrap()
 }
 
-/// A gRPC message's flag and length, with as much of the message as was sent.
+/// The frame of a gRPC message that claims `length` bytes, followed by only the bytes in `sent`.
 fn message(length: u32, sent: &[u8]) -> Bytes {
     [&[0][..], &length.to_be_bytes(), sent].concat().into()
 }
@@ -104,7 +104,7 @@ async fn requests_without_a_body_do_not_block_other_clients() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn incomplete_messages_share_one_memory_limit() {
-    // The minimum setting: one message of the maximum size.
+    // This is the smallest valid limit: one message of the maximum size.
     let (cluster, address) = node(&["limits.receive_bytes=22020096"]).await;
     let (mut client, _connection) = http2(&address).await;
     let mut bodies = Vec::new();
@@ -113,10 +113,10 @@ async fn incomplete_messages_share_one_memory_limit() {
         client = client.ready().await.unwrap();
         let (mut response, mut body) = client.send_request(request(&address, PUBLISH), false).unwrap();
         body.reserve_capacity(1 << 20);
-        // The beginning of a field of 16 MiB.
+        // Send only the beginning of a Protobuf field of 16 MiB.
         let part = [&[0x7a, 0x80, 0x80, 0x80, 0x08][..], &vec![7; 1 << 20]].concat();
         body.send_data(message(19 << 20, &part), false).unwrap();
-        // Refused at once, or never answered because the rest is missing.
+        // The request is either refused at once, or never answered, because the rest of its message is missing.
         match tokio::time::timeout(Duration::from_millis(200), &mut response).await {
             Ok(answer) => {
                 assert_eq!(grpc_status(answer.unwrap().headers()), Some("8"), "RESOURCE_EXHAUSTED");
@@ -126,7 +126,7 @@ async fn incomplete_messages_share_one_memory_limit() {
         }
     }
     assert!((1..=21).contains(&bodies.len()) && refused >= 9, "{} wait, {refused} were refused", bodies.len());
-    // Small messages arrive complete, and need no receive budget.
+    // A small message arrives in one piece, so it needs nothing from `limits.receive_bytes`.
     a_good_client_is_served(&address, "meanwhile").await;
     cluster.stop().await;
 }
@@ -135,6 +135,7 @@ async fn incomplete_messages_share_one_memory_limit() {
 async fn opening_ten_thousand_streams_on_one_connection_stops_at_the_stream_limit() {
     let (cluster, address) = node(&["limits.streams_per_connection=128"]).await;
     let (mut client, connection) = http2(&address).await;
+
     let mut open = Vec::new();
     for _ in 0..10_000 {
         // Open streams without waiting for the connection to be ready.
@@ -147,6 +148,7 @@ async fn opening_ten_thousand_streams_on_one_connection_stops_at_the_stream_limi
         }
     }
     a_good_client_is_served(&address, "meanwhile").await;
+
     // Streams beyond the limit are refused, reset, or still queued in the client. A client that opens thousands before
     // it learns the limit loses its connection instead.
     let mut answers: FuturesUnordered<_> = open.iter_mut().map(|(response, _)| response).collect();
@@ -160,6 +162,7 @@ async fn opening_ten_thousand_streams_on_one_connection_stops_at_the_stream_limi
         }
         refused > 0
     };
+
     let first = async {
         while let Some(answer) = answers.next().await {
             if count(answer) {
@@ -169,6 +172,7 @@ async fn opening_ten_thousand_streams_on_one_connection_stops_at_the_stream_limi
         connection.await.unwrap().expect_err("a connection on which all streams ended was ended");
     };
     tokio::time::timeout(TEST_TIMEOUT, first).await.expect("a stream is refused, or the connection ends");
+
     while let Some(Some(answer)) = answers.next().now_or_never() {
         count(answer);
     }
@@ -194,7 +198,7 @@ async fn a_flood_of_resets_ends_its_connection() {
     };
     tokio::time::timeout(TEST_TIMEOUT, flood).await.expect("the flood is ended");
     let ended = tokio::time::timeout(TEST_TIMEOUT, connection).await.unwrap().unwrap().unwrap_err();
-    // The node's reason may be lost in the flood.
+    // The node's GOAWAY frame with its reason may be lost in the flood, which leaves only an I/O error.
     assert!(ended.is_io() || ended.reason() == Some(h2::Reason::ENHANCE_YOUR_CALM), "{ended:?}");
     a_good_client_is_served(&address, "after").await;
     cluster.stop().await;

@@ -62,7 +62,7 @@ async fn send(address: &str, line: &str, headers: &[&str], body: &[u8]) -> Answe
 }
 
 async fn post(address: &str, path: &str, body: &Json) -> Answer {
-    // The default content type of curl.
+    // This is the content type that `curl -d` sends by default.
     let form = "content-type: application/x-www-form-urlencoded";
     send(address, &format!("POST {path}"), &[form], body.to_string().as_bytes()).await
 }
@@ -132,7 +132,7 @@ async fn invalid_http_requests_report_the_cause() {
     assert!(misspelt.body.contains("partitions"), "{}", misspelt.body);
     let torn = send(&address, "POST /v1/topics", &[], b"{\"name\":").await;
     assert!(torn.status == 400 && torn.body.contains("JSON in UTF-8"), "{}", torn.body);
-    // Exceed the topic's size limit, then the global one.
+    // Exceed the topic's limit for a message, and then the node's limit for a request body.
     let large = send(&address, "POST /v1/topics/books:send", &[], &vec![b'x'; (1 << 20) + 1]).await;
     assert_eq!((large.status, large.reason().as_str()), (413, "MESSAGE_TOO_LARGE"));
     let large = send(&address, "POST /v1/topics", &[], &vec![b' '; (8 << 20) + 1]).await;
@@ -250,7 +250,7 @@ impl Decoder for Raw {
     }
 }
 
-/// Each request names something that doesn't exist, or nothing at all.
+/// Each request is empty except for the fields in its path, which name resources that don't exist.
 #[tokio::test(flavor = "multi_thread")]
 async fn grpc_and_http_return_equivalent_responses_for_every_rpc() {
     let cluster = Cluster::start(1).await;

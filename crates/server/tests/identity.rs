@@ -97,8 +97,8 @@ async fn replaced_initial_voters_do_not_bootstrap_a_second_cluster() {
     cluster.stop().await;
 }
 
-/// The only initial voter has no peer to ask, and bootstraps a second cluster. Members of the first cluster then reveal
-/// the conflict.
+/// The only initial voter has no other voter to ask, so it bootstraps a second cluster. It notices the conflict when
+/// the members of the first cluster contact it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sole_initial_voter_with_an_emptied_disk_abandons_its_second_cluster() {
     let mut cluster = Cluster::start(1).await;
@@ -116,12 +116,14 @@ async fn a_sole_initial_voter_with_an_emptied_disk_abandons_its_second_cluster()
     cluster.stop().await;
 }
 
-/// Both clusters number their groups alike, so the other cluster's node has a group for every forwarded request.
+/// Both clusters number their Raft groups alike, so the other cluster's node has a group that matches every forwarded
+/// request.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_of_another_cluster_at_the_address_of_a_stopped_member_serves_no_forwarded_request() {
     let mut cluster = Cluster::start(3).await;
     let first = cluster.place(1).client;
-    // With six partitions, the slack of the placement can leave a node without any.
+    // Node 3 needs a partition. The placement tolerates some imbalance, so with only six partitions a node could get
+    // none.
     let topic =
         v1::Topic { name: "books".to_owned(), partitions: Some(12), replication_factor: Some(1), ..Default::default() };
     let request = v1::CreateTopicRequest { topic: Some(topic), request_id: String::new() };
@@ -148,8 +150,8 @@ async fn a_node_of_another_cluster_at_the_address_of_a_stopped_member_serves_no_
     cluster.stop().await;
 }
 
-/// Without its map, an initial voter would bootstrap the cluster again, although the metadata group may have moved to
-/// other nodes.
+/// If an initial voter ignored its unreadable cluster map, it would bootstrap the cluster again, although the metadata
+/// group may have moved to other nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_map_that_cannot_be_read_keeps_the_node_from_starting() {
     let mut cluster = Cluster::start(1).await;

@@ -35,7 +35,8 @@ use crate::nodes::{Cluster, channel, create, eventually};
 /// A connection to a node.
 pub(crate) type Kafka = Client<TcpStream>;
 
-/// Connects to a node's address. The node answers once the cluster has the feature level.
+/// Connects to a node's address. The node answers requests only once the cluster has reached the feature level that
+/// Kafka's protocol needs.
 pub(crate) async fn connect(address: &str) -> Kafka {
     let stream = TcpStream::connect(address).await.unwrap();
     stream.set_nodelay(true).unwrap();
@@ -73,7 +74,8 @@ pub(crate) async fn metadata(client: &mut Kafka, topics: &[&str]) -> MetadataRes
     client.call(12, &metadata_request(topics)).await.unwrap()
 }
 
-/// Waits until every partition of a topic has a running leader that knows of its role. For open clusters.
+/// Waits until all nodes name the same running leader for each partition of a topic, and returns the topic's metadata.
+/// It uses no API key, so the cluster must be open.
 pub(crate) async fn led_topic(cluster: &Cluster, topic: &str) -> MetadataResponseTopic {
     let mut clients = std::collections::BTreeMap::new();
     for id in cluster.nodes.keys() {

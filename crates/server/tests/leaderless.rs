@@ -39,7 +39,8 @@ async fn a_forwarded_stream_fails_when_all_its_partitions_lack_a_leader_and_repo
     let Ok(Response::Ended(ended)) = aware.next().await else { panic!("the partition must end") };
     assert_eq!((ended.partition, ended.error.unwrap().reason.as_str()), (0, "NO_LEADER"));
 
-    // The other partition keeps delivering, and the stream that wasn't told gets the first one back.
+    // The other partition keeps delivering. The stream without `partition_errors` gets partition 0 back when its node
+    // returns.
     publish(&address, "orders", Some(1), &["one"]).await;
     for stream in [&mut plain, &mut aware] {
         assert_eq!(Vec::from_iter(texts(&stream.deliveries().await)), ["one"]);

@@ -115,7 +115,8 @@ async fn producers_whose_batches_share_a_log_entry_keep_their_order_and_idempote
     let first = join_all((1..=60).map(|id| produce(id, &[0]))).await;
     assert!(batches(&address, "producers").await < 61);
 
-    // Retries and gaps reject the shared entry, but not the batches of the other producers in it.
+    // A retry or a sequence gap of one producer makes the shared log entry fail. The other producers' batches in it
+    // must still be stored.
     let sequences = |id: u64| [&[1, 2, 3][..], &[0, 1], &[7]][usize::try_from(id % 3).unwrap()];
     let second = join_all((1..=60).map(|id| produce(id, sequences(id)))).await;
     let read = read_from(&address, "producers", None).await.unwrap();

@@ -1,4 +1,4 @@
-//! Single messages: looked up, listed, deleted; and snapshots of what a subscription has settled.
+//! Looking up, listing and deleting single messages, and snapshots of the messages that a subscription has settled.
 
 #![allow(clippy::unwrap_used)]
 
@@ -237,7 +237,7 @@ async fn messages_are_listed_newest_first_across_partitions() {
     let end_time = get(&address, &ids[20]).await.unwrap().publish_time;
     assert_eq!(data(v1::ListMessagesRequest { start, end_time, page_size: 3, ..with() }).await, descending(10..20));
 
-    // Each status stays with its message, although the partitions alternate.
+    // Filtering by state finds the right message, although the list alternates between partitions.
     let mut client = messages(&address).await;
     let subscription = "billing".to_owned();
     let cancel = v1::CancelMessageRequest {
@@ -249,7 +249,7 @@ async fn messages_are_listed_newest_first_across_partitions() {
     let states = vec![i32::from(v1::MessageState::Cancelled)];
     assert_eq!(data(v1::ListMessagesRequest { subscription, states, ..with() }).await, ["34"]);
 
-    // Later messages and partitions don't change the rest of a list.
+    // Messages and partitions that are added after the first page don't change the later pages.
     let first = client.list_messages(v1::ListMessagesRequest { page_size: 5, ..with() }).await.unwrap().into_inner();
     assert!(first.newest_first);
     nodes::grow(&address, "orders", 5).await;
@@ -323,7 +323,8 @@ async fn deleted_messages_are_removed_from_subscription_backlogs() {
     let request = v1::NackRequest { subscription: "billing".to_owned(), nack };
     SubscriberServiceClient::new(nodes::channel(&address(2)).await).nack(request).await.unwrap();
     acknowledge(&address(1), "billing", &taken[1..]).await;
-    // A message with the same due time proves that the deleted one would have been due too.
+    // The message `too` has the same due time as the deleted one. Its delivery proves that the deleted one would have
+    // been due.
     let mut again = Vec::new();
     while again.len() < 2 {
         again.extend(pull(&address(1), "billing", 100).await);
@@ -359,7 +360,7 @@ async fn deleted_messages_use_no_credit_and_block_no_ordering_key() {
     // One message waits an hour for its retry and blocks its ordering key. The others are ready.
     let pause = Some(prost_types::Duration { seconds: 3_600, nanos: 0 });
     let ack_ids = vec![first[0].ack_id.clone()];
-    stream.say(Request::Nack(v1::Nack { ack_ids, pause, ..Default::default() })).await;
+    stream.send(Request::Nack(v1::Nack { ack_ids, pause, ..Default::default() })).await;
     while stream.settled.is_empty() {
         tokio::time::timeout(Duration::from_millis(100), stream.deliveries()).await.unwrap_err();
     }
@@ -368,7 +369,7 @@ async fn deleted_messages_use_no_credit_and_block_no_ordering_key() {
     let request =
         v1::PublishRequest { topic: "orders".to_owned(), partition: None, messages: vec![keyed("new".to_owned())] };
     nodes::publisher(&address).await.publish(request).await.unwrap();
-    stream.say(Request::Credit(v1::Credit { messages: 1, bytes: 1 << 20, taken: 0, ends: false })).await;
+    stream.send(Request::Credit(v1::Credit { messages: 1, bytes: 1 << 20, taken: 0, ends: false })).await;
     assert_eq!(texts_of(&stream.at_least(1).await), ["new"]);
     drop(stream);
     cluster.stop().await;

@@ -79,7 +79,8 @@ async fn messages_that_fail_do_not_count_as_published() {
     let series = scrape(&metrics).await;
     let outcomes = ["ok", "MESSAGE_TOO_LARGE", "TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND"];
     assert_eq!(outcomes.map(|outcome| published(&series, outcome)), [8.0, 2.0, 1.0, 5.0]);
-    // The code labels of earlier versions are exported along with the gRPC spellings.
+    // `quorate_requests_total` keeps the code labels of earlier versions. `quorate_rpcs_total` has gRPC's own
+    // spellings.
     for (name, codes) in
         [("requests", ["Ok", "InvalidArgument", "NotFound"]), ("rpcs", ["OK", "INVALID_ARGUMENT", "NOT_FOUND"])]
     {
@@ -142,7 +143,7 @@ async fn series_used_by_alerts_start_at_zero() {
     ] {
         assert_eq!(series.get(expected), Some(&0.0), "{expected}");
     }
-    // Existing histogram buckets remain, and there is one for a 500 ms target.
+    // The histogram keeps the buckets of earlier versions, and has one for a latency target of 500 ms.
     for bound in ["0.4096", "0.5", "0.8192"] {
         assert!(series.contains_key(&format!("quorate_append_seconds_bucket{{le=\"{bound}\"}}")), "{bound}");
     }
@@ -266,7 +267,7 @@ async fn dead_letters_increment_the_metrics_of_the_dead_letter_topic() {
     publish(&address, "orders", None, &["a"]).await;
     let mut stream = Stream::open(&address, "billing", 1).await;
     let ack_ids = ids(&stream.at_least(1).await);
-    stream.say(Request::Nack(v1::Nack { ack_ids, ..Default::default() })).await;
+    stream.send(Request::Nack(v1::Nack { ack_ids, ..Default::default() })).await;
 
     let counting = async { while total(&scrape(&metrics).await, "failed", "messages_in") != Some(1.0) {} };
     tokio::time::timeout(nodes::TEST_TIMEOUT, counting).await.expect("the dead letter is counted");

@@ -44,14 +44,14 @@ pub struct TestEnv {
     bound: Arc<Mutex<BTreeMap<String, std::net::TcpListener>>>,
     /// Simulated free space in MiB, by data directory. `None` makes the check fail.
     full: Arc<Mutex<BTreeMap<PathBuf, Option<u64>>>>,
-    /// How much the node's clock is ahead.
+    /// How far the node's clock is ahead of the real time.
     ahead: Duration,
     /// The feature level of an older release that the node reports.
     level: Option<u32>,
 }
 
-/// Below the range from which Linux takes the ports of outgoing connections: one of those could take the port of a node
-/// that is being restarted. `cargo xtask test` gives each running test its own part.
+/// The ports that this program may use. They lie below the range that Linux uses for outgoing connections, which could
+/// otherwise take the port of a node that is being restarted. `cargo xtask test` gives each running test its own range.
 static PORTS: LazyLock<Range<u16>> = LazyLock::new(|| {
     let range = std::env::var("QUORATE_TEST_PORTS").unwrap_or_else(|_| "10000..20000".to_owned());
     let (first, end) = range.split_once("..").expect("FIRST..END");
@@ -112,7 +112,7 @@ impl Env for TestEnv {
     }
 }
 
-/// A test node's addresses and data directory.
+/// A test node's id and addresses.
 #[derive(Clone)]
 pub struct Place {
     pub id: u64,
@@ -144,7 +144,7 @@ impl Cluster {
         Self::start_with_voters(count, count).await
     }
 
-    /// The same, with the first `voters` nodes as voters.
+    /// Like [`Cluster::start`], but only the first `voters` nodes are voters of the metadata group.
     pub async fn start_with_voters(count: u64, voters: u64) -> Self {
         let mut cluster = Self::prepare(count);
         let voters: Vec<String> =
@@ -212,7 +212,7 @@ impl Cluster {
             format!("node.data_dir={}", self.data_dir(id).display()),
             format!("listen.client={}", place.client),
             format!("listen.peer={}", place.peer),
-            // Several nodes can't share the default address.
+            // Turn the metrics listener off, because several nodes can't share its default address.
             "listen.metrics=".to_owned(),
             "kafka.initial_rebalance_delay_ms=0".to_owned(),
         ]);
@@ -407,7 +407,7 @@ async fn publish_despite(reasons: &[&str], address: &str, topic: &str, partition
             let response = publisher.publish(request.clone()).await.unwrap().into_inner();
             match published(response.results.into_iter().next().unwrap()) {
                 Ok(_) => return,
-                // The node has waited for a leader before it answered.
+                // The retry needs no pause, because the node has waited for a leader before it answered.
                 Err(error) => assert!(reasons.contains(&error.reason.as_str()), "{error:?}"),
             }
         }

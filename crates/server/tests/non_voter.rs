@@ -14,7 +14,7 @@ async fn a_node_without_metadata_or_replicas_creates_publishes_and_reads() {
     assert_eq!(voters, [true, true, true, false]);
     assert_eq!(map.node_id, 4);
 
-    // With 12 partitions of 3 replicas on 4 nodes, the shares leave some of them elsewhere, for any topic id.
+    // With 12 partitions of 3 replicas on 4 nodes, node 4 gets some of the partitions but never all, for any topic id.
     let created = create(&outsider, "books", 12).await;
     assert_eq!(created.replication_factor, Some(3));
     let map = watch_until(&outsider, |map| !map.topics.is_empty()).await;
@@ -34,7 +34,7 @@ async fn a_node_without_metadata_or_replicas_creates_publishes_and_reads() {
         assert_eq!(read_from(&place.client, "books", None).await.unwrap().len(), 24, "node {}", place.id);
     }
 
-    // Its map knows the leaders of partitions that it doesn't hold, and its hints name them.
+    // The node's cluster map has the leaders of the partitions that it doesn't hold, and its redirects name them.
     let all_led = |map: &v1::ClusterMap| map.topics[0].partitions.iter().all(|placed| placed.leader_node_id != 0);
     let map = watch_until(&outsider, all_led).await;
     let partition = absent[0];
@@ -62,8 +62,8 @@ async fn a_node_without_metadata_or_replicas_creates_publishes_and_reads() {
     cluster.stop().await;
 }
 
-/// Registering the new address needs a majority of the metadata group, and that majority may need the node that has
-/// moved.
+/// Registering the new address needs a majority of the metadata group, and that majority may include the node that has
+/// moved. So other nodes must reach it before it has registered.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_reached_at_its_new_address_before_it_has_registered() {
     let mut cluster = Cluster::start_with_voters(5, 3).await;

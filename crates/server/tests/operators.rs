@@ -109,7 +109,8 @@ async fn subscription_status_covers_partitions_on_all_leaders() {
     let of = |partition: u32| -> Vec<v1::Delivery> {
         all.iter().filter(|delivery| delivery.message.as_ref().unwrap().partition == partition).cloned().collect()
     };
-    // Partition 0: all done. 1: one is done, one waits for an hour. 2: one was tried twice.
+    // In partition 0, all messages are acknowledged. In partition 1, one is acknowledged, and one waits an hour for its
+    // retry. In partition 2, one fails twice and becomes a dead letter.
     assert_eq!(acknowledge(&address, "billing", ids(&of(0))).await, [v1::Outcome::Done; 4]);
     assert_eq!(acknowledge(&address, "billing", ids(&of(1)[1..2])).await, [v1::Outcome::Done]);
     send_nack(&address, "billing", &of(1)[..1], None).await;
@@ -286,7 +287,7 @@ async fn subscribers_continue_after_a_seek() {
         publish(&address(1), "orders", Some(partition), &data.iter().map(String::as_str).collect::<Vec<_>>()).await;
     }
     subscribe(&address(1), "billing", "orders", "dead").await;
-    // At a node that leads only some of the partitions.
+    // Connect to a node that leads only some of the partitions, so that it forwards the others.
     let mut stream = Stream::open(&address(2), "billing").await;
     let first = stream.deliveries(12).await;
     assert_eq!(texts(&first), all_of(0..12));

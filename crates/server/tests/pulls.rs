@@ -38,7 +38,7 @@ async fn an_ordered_pull_gets_one_message_per_key_and_a_nack_loses_none() {
         let subscription = v1::Subscription { name: name.clone(), topic, ordered, retry_policy, ..Default::default() };
         let created = v1::CreateSubscriptionRequest { subscription: Some(subscription), ..Default::default() };
         nodes::subscriptions(&address).await.create_subscription(created).await.unwrap();
-        // More messages of one key than a pull takes must not hide the other key.
+        // Publish more messages of the key `a` than one pull takes. They must not hide the message of the key `b`.
         let events = (0..12).map(|number| format!("a{number}")).chain(["b0".to_owned()]);
         let messages =
             events.map(|data| v1::Message { ordering_key: data[..1].to_owned(), ..message(&data) }).collect();
@@ -142,7 +142,8 @@ async fn a_pulled_message_stays_in_flight_through_two_simultaneous_transfers() {
     cluster.stop().await;
 }
 
-/// The target either refuses, so that the third replica takes over, or wins its election and transfers again.
+/// The target either refuses the transfer, so that the third replica takes over, or wins its election and transfers the
+/// leadership again as it stops.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pulled_message_stays_in_flight_if_the_target_of_a_transfer_stops() {
     let mut cluster = with_held_message().await;

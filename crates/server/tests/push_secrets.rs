@@ -21,7 +21,8 @@ fn secret_url() -> String {
     format!("{URL}?token=secret")
 }
 
-/// The controls of the only subscription, as an export shows them. `is_older`: as a command of 0.2.0 asks.
+/// The delivery controls of the only subscription, as an export shows them. With `is_older`, the request is that of a
+/// command of 0.2.0.
 async fn exported(address: &str, key: &str, is_older: bool) -> DeliveryControls {
     let request = v1::ExportMetadataRequest { reads_passwords: !is_older, ..Default::default() };
     let response = ArchiveServiceClient::new(channel(address).await).export_metadata(with_key(key, request)).await;
@@ -35,8 +36,8 @@ async fn notices(address: &str, admin: &str) -> Vec<String> {
     response.notices.into_iter().filter(|it| it.kind == "push_secrets_exported").map(|it| it.cause).collect()
 }
 
-/// A closed cluster of this feature level, with a push subscription. Returns it with an administrator's key, and the
-/// key that 0.2.0's manual gives a backup.
+/// Starts a closed cluster of this feature level, with a push subscription. Returns the cluster, an administrator's
+/// key, and a key with the roles that the manual of 0.2.0 gives to a backup.
 async fn source_of_level(level: u32) -> (Cluster, String, String) {
     let mut cluster = Cluster::prepare(1);
     cluster.start_node_of_level_with(1, level, SETTINGS).await;
@@ -145,7 +146,7 @@ async fn a_mirror_of_0_2_0_does_not_remove_a_secret_that_it_cannot_see() {
     assert_eq!(exported(&address, "", false).await.push.unwrap().url, secret_url());
     assert_eq!(exported(&address, "", true).await, hidden, "the mirror finds no difference");
 
-    // The mirror's key gets the permission at the source.
+    // Once the mirror's key may see the secret at the source, the mirror sends the whole controls again.
     set(whole.clone()).await;
     assert_eq!(exported(&address, "", true).await, whole);
     standby.stop().await;

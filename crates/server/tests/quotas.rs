@@ -1,4 +1,4 @@
-//! Each kind of quota refuses what it should, and nothing else.
+//! Each kind of quota refuses only the requests of the caller or topic that it is set for.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! Rebuilds of damaged replicas: what happens to the old rows, and many rebuilds at once.
+//! Rebuilds of damaged replicas: when the old replica's data is used and deleted, and many rebuilds at once.
 
 #![allow(clippy::unwrap_used)]
 
@@ -10,7 +10,8 @@ use crate::nodes::{self, Cluster, clusters, create, eventually, publish_with_ret
 
 const GROUP: GroupId = GroupId::new(1);
 const MESSAGES: u64 = 70;
-/// An entry that opening the log doesn't read.
+/// The index of the log entry that the tests delete. A node doesn't read it when it opens its log, so the loss goes
+/// unnoticed at the start.
 const INDEX: u64 = 47;
 
 fn replica_on(cluster: &Cluster, node: u64, group: GroupId) -> Option<ReplicaId> {
@@ -66,7 +67,8 @@ async fn the_old_replica_supplies_an_entry_that_the_others_lose_during_its_rebui
     let third = cluster.place(3).client;
     let maps = cluster.nodes[&1].groups().get(GroupId::METADATA).unwrap().cluster_map().unwrap();
     eventually("the move ends", async || maps.borrow().group(GROUP)?.moving.is_none().then_some(())).await;
-    // A node opens new replicas only after it has deleted obsolete ones.
+    // A node opens new replicas only after it has deleted obsolete ones. So once the new topic is open, the old replica
+    // must be gone.
     create(&third, "more", 1).await;
     eventually("node 3 has followed the map", async || replica_on(&cluster, 3, GroupId::new(2))).await;
     assert!(!stop_and_find_old_rows(&mut cluster, old).await);
@@ -76,7 +78,7 @@ async fn the_old_replica_supplies_an_entry_that_the_others_lose_during_its_rebui
 #[tokio::test(flavor = "multi_thread")]
 async fn a_nearly_full_disk_deletes_the_old_replica_before_the_rebuild_ends() {
     let (mut cluster, old) = lose_an_entry_during_a_rebuild().await;
-    // The node accepts no messages, so the rebuild can't end.
+    // With a full disk the node accepts no messages, so the rebuild can't end.
     cluster.fill_disks(&[3], Some(1_000));
     for node in 1..=3 {
         cluster.start_node(node).await;
@@ -87,7 +89,7 @@ async fn a_nearly_full_disk_deletes_the_old_replica_before_the_rebuild_ends() {
     cluster.stop().await;
 }
 
-/// A node rebuilds four replicas at a time.
+/// A node rebuilds only four replicas at a time, so this takes several rounds.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_damaged_replicas_of_one_node_are_all_rebuilt() {
     const PARTITIONS: u32 = 14;

@@ -1,4 +1,5 @@
-//! A cancel reaches the deliveries of a stream, at the leader and through a node that forwards the stream.
+//! Cancelling a message recalls its prefetched delivery from a subscriber's stream, both at the leader and through a
+//! node that forwards the stream.
 
 #![allow(clippy::unwrap_used)]
 
@@ -84,7 +85,7 @@ async fn a_cancel_recalls_a_prefetched_delivery_at_any_node() {
 
         let (cancelled, ()) = tokio::join!(cancel(&address, &name, &jobs[1], false), async {
             let recalled = next_recall(&mut stream).await;
-            stream.say(release(recalled)).await;
+            stream.send(release(recalled)).await;
         });
         assert_eq!(cancelled, MessageState::Cancelled);
         assert_eq!(next_settlement(&mut stream).await, (v1::Action::Nack, v1::Outcome::Done));
@@ -95,7 +96,8 @@ async fn a_cancel_recalls_a_prefetched_delivery_at_any_node() {
     cluster.stop().await;
 }
 
-/// The next leader can't recall a lease that it has taken over, because that lease belongs to no stream.
+/// The next leader couldn't recall a lease that it has taken over, because that lease belongs to none of its streams.
+/// So the deliveries are recalled when the leader changes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_of_leader_recalls_the_prefetched_deliveries() {
     let mut cluster = Cluster::start(3).await;
@@ -121,11 +123,11 @@ async fn a_stream_that_has_ended_its_credit_does_not_get_a_returned_message_agai
     let mut stopping = subscribe(&address, "work").await;
     let returned = ids(&stopping.at_least(1).await);
 
-    stopping.say(Request::Credit(v1::Credit { ends: true, ..Default::default() })).await;
-    stopping.say(release(returned)).await;
+    stopping.send(Request::Credit(v1::Credit { ends: true, ..Default::default() })).await;
+    stopping.send(release(returned)).await;
     assert_eq!(next_settlement(&mut stopping).await, (v1::Action::Nack, v1::Outcome::Done));
 
-    // The stopping stream is still open, and would keep the message for its ack deadline.
+    // The first stream is still open. If it had got the message again, it would hold it until the ack deadline.
     let mut other = Stream::open(&address, "work", 1).await;
     assert_eq!(other.at_least(1).await[0].delivery_attempt, 1);
     cluster.stop().await;

@@ -102,7 +102,7 @@ async fn a_redrive_reaches_only_the_subscription_that_failed_and_only_once() {
     let mut messages = v1::message_service_client::MessageServiceClient::new(nodes::channel(&one).await);
     messages.delete_messages(v1::DeleteMessagesRequest { message_ids: vec![gone.clone()] }).await.unwrap();
 
-    // One id.
+    // Redrive one dead letter by its id. A repetition redrives nothing.
     let by_id = |message_id| v1::RedriveDeadLettersRequest { message_id, ..Default::default() };
     assert_eq!(redrive(&one, by_id(letter("a", "billing").message_id)).await.unwrap(), (1, 0));
     assert_eq!(redrive(&two, by_id(letter("a", "billing").message_id)).await.unwrap(), (0, 0));
@@ -111,7 +111,7 @@ async fn a_redrive_reaches_only_the_subscription_that_failed_and_only_once() {
     assert_eq!((again[0].delivery_attempt, received.partition, received.offset), (1, 1, 1));
     ack(&one, "billing", &again).await;
 
-    // A filter, and bad requests.
+    // Redrive the dead letters that match a filter. Then send invalid requests.
     let filtered = |filter: &str| v1::RedriveDeadLettersRequest { filter: filter.to_owned(), ..Default::default() };
     assert_eq!(redrive(&two, filtered("size == 1")).await.unwrap(), (2, 0));
     let again = pull(&one, "billing", 2).await;
@@ -130,7 +130,8 @@ async fn a_redrive_reaches_only_the_subscription_that_failed_and_only_once() {
         assert_eq!(refusal(&redrive(&one, request).await.unwrap_err()).1, reason);
     }
 
-    // The rest, by two callers at once, one message per call. A leader stops before they are delivered.
+    // Two callers redrive the rest at the same time, one message per call. A node stops before the messages are
+    // delivered.
     let singly = v1::RedriveDeadLettersRequest { max_messages: 1, ..Default::default() };
     let (left, right) = tokio::join!(redrive(&two, singly.clone()), redrive(&three, singly));
     assert_eq!((left.unwrap().1, right.unwrap().1), (1, 1));
@@ -216,7 +217,8 @@ async fn dead_letters_wait_while_their_topic_has_no_leader_and_then_arrive_once(
     cluster.stop_node(holder).await;
     nack(&address, "billing", &pull(&address, "billing", 2).await, true).await;
 
-    // This publish waits for a leader as long as the first dead letter does, which then needs a retry.
+    // This publish fails once the node has given up waiting for a leader. By then the first attempt to publish the dead
+    // letters has failed too, so they need a retry.
     let request = v1::PublishRequest { topic: "dead".to_owned(), partition: Some(0), messages: vec![message("c")] };
     let mut response = nodes::publisher(&address).await.publish(request).await.unwrap().into_inner();
     nodes::published(response.results.remove(0)).unwrap_err();

@@ -1,5 +1,5 @@
-//! A refused request doesn't close the connection, whether through frames that were already in flight or through the
-//! size of the error.
+//! A refused request must not close its connection: neither because of its frames that were already in flight, nor
+//! because its error is too large.
 
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
@@ -38,7 +38,7 @@ impl Wire {
         self.0.write_all(&[&head[..], payload].concat()).await.unwrap();
     }
 
-    /// The head of the next frame: its kind, flags and stream.
+    /// Reads the next frame, and returns its kind, flags and stream.
     async fn receive(&mut self) -> (u8, u8, u32) {
         let mut head = [0; 9];
         self.0.read_exact(&mut head).await.expect("the connection stays open");
@@ -138,7 +138,7 @@ async fn an_error_about_a_long_value_does_not_close_the_connection() {
             let (_, reason, facts) = refusal(&status);
             assert_eq!((reason.as_str(), facts["field"].as_str()), ("INVALID_PAGE_TOKEN", "page_token"));
             assert!(status.message().starts_with("page_token: "), "{}", status.message());
-            // The default header limit of gRPC clients in other languages.
+            // gRPC clients in other languages refuse headers above 8 KiB by default.
             let headers = status.message().len() + status.details().len().div_ceil(3) * 4;
             assert!(headers < 8_000, "{headers} bytes of headers");
         }

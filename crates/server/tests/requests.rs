@@ -157,7 +157,8 @@ async fn a_replier_that_gives_up_at_the_timeout_yields_a_deadline_error() {
     let giving_up = tokio::spawn(async move {
         while let Ok(Some(request)) = program.requests.message().await {
             let outgoing = program.outgoing.clone();
-            // A thread sleeps more exactly than the runtime's timer, and wins the race more often.
+            // Sleep on a thread, which is more exact than the runtime's timer. The answer then arrives just before the
+            // node's own timeout more often, which is the case under test.
             std::thread::spawn(move || {
                 std::thread::sleep(Duration::from_millis(request.timeout_ms));
                 let answer = Answer { number: request.number, error: "too slow".to_owned(), ..Default::default() };
@@ -170,7 +171,7 @@ async fn a_replier_that_gives_up_at_the_timeout_yields_a_deadline_error() {
         let mut request = Request::new(v1::SendRequestRequest { name: "up".to_owned(), ..Default::default() });
         request.set_timeout(Duration::from_millis(50));
         let failed = client.send_request(request).await.unwrap_err();
-        // Cancelled: the client's own timer fired before the node's answer arrived.
+        // The code is `Cancelled` if the client's own timer fires before the node's answer arrives.
         assert!(matches!(failed.code(), Code::DeadlineExceeded | Code::Cancelled), "{failed}");
     }
     giving_up.abort();
@@ -201,6 +202,7 @@ async fn each_request_of_a_batch_has_its_own_result_as_soon_as_it_is_known() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     let mut program = Program::open(&address, "up", 2).await.unwrap();
+
     let send = async |requests: &[(&str, &'static str)]| {
         let request = |(name, data): &(&str, &'static str)| v1::SendRequestRequest {
             name: (*name).to_owned(),
@@ -210,6 +212,7 @@ async fn each_request_of_a_batch_has_its_own_result_as_soon_as_it_is_known() {
         let batch = v1::BatchSendRequestsRequest { requests: requests.iter().map(request).collect() };
         RequestServiceClient::new(nodes::channel(&address).await).batch_send_requests(batch).await
     };
+
     let mut responses = send(&[("up", "slow"), ("nobody", ""), ("up", "fast")]).await.unwrap().into_inner();
     let mut next = async || {
         let result = responses.message().await.unwrap().unwrap().results.remove(0);
@@ -219,6 +222,7 @@ async fn each_request_of_a_batch_has_its_own_result_as_soon_as_it_is_known() {
         }
     };
     assert_eq!(next().await, (1, "NO_REPLIER".to_owned()));
+
     let slow = program.next().await;
     let fast = program.next().await;
     program.answer(fast.number, "FAST");
@@ -226,6 +230,7 @@ async fn each_request_of_a_batch_has_its_own_result_as_soon_as_it_is_known() {
     assert_eq!(slow.data, "slow");
     drop(program);
     assert_eq!(next().await, (0, "REPLIER_LOST".to_owned()));
+
     assert_eq!(refusal(&send(&[("up", ""); 101]).await.unwrap_err()).2["limit"], "100");
     cluster.stop().await;
 }

@@ -93,7 +93,8 @@ async fn a_node_behind_the_retained_log_catches_up_and_can_become_leader() {
     nodes::ready(&cluster.place(away).client).await;
     let request = v1::TransferLeaderRequest { topic: "books".to_owned(), partition: 0, target_node_id: away };
     let moved = async {
-        // Refused until it has caught up. Repeated too if the balancer has moved the leadership on before it was seen.
+        // The transfer is refused until the node has caught up. It is also repeated if the balancer has moved the
+        // leadership away again before the test saw it.
         while nodes::clusters(&address).await.transfer_leader(request.clone()).await.is_err()
             || watch_until(&cluster.place(away).client, is_led).await.topics[0].partitions[0].leader_node_id != away
         {

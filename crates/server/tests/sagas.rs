@@ -17,7 +17,7 @@ use tonic::{Response, Status};
 use crate::access::{close, grant, key, with_key};
 use crate::nodes::{self, Cluster, eventually, refusal};
 
-/// A caller of one node, for the bus `shop`.
+/// A client of one node's saga service, for the bus `shop`.
 struct Shop {
     channel: Channel,
     key: String,
@@ -131,7 +131,7 @@ impl Shop {
         }
     }
 
-    /// Appends a state as a released worker does.
+    /// Appends a saga's state directly to its stream, as the workers of earlier releases do.
     async fn append(&self, id: &str, state: &serde_json::Value, next: &str) {
         let attributes = BTreeMap::from([("next".to_owned(), next.to_owned())]);
         let request = v1::AppendToStreamRequest {
@@ -210,7 +210,7 @@ async fn stuck_sagas_are_listed_counted_and_skipped_and_a_deadline_ends_a_saga_w
         shop.run(step, Outcome::Error("bank down".to_owned())).await;
     }
 
-    // Go writes empty maps as null, and Python's times have a fraction.
+    // The Go SDK writes empty maps as null, and the Python SDK's times have a fraction.
     let foreign = |id: &str, turn| {
         let steps = [json!({"action": "other", "attempts": 1, "timeout_ms": 1000})];
         json!({"id": id, "name": "n", "steps": steps, "status": "running", "turn": turn, "results": null,
@@ -401,7 +401,7 @@ async fn the_extra_attempt_of_a_saga_with_a_deadline_is_not_delayed_after_a_late
     shop.start(v1::StartSagaRequest { deadline, ..saga("a", &[step("charge", "", 2, 30_000)]) }).await;
     shop.run("do:charge", Outcome::Error("down".to_owned())).await;
 
-    // The second attempt is claimed after the time at which the further one was due.
+    // Move the clock ahead, so that the second attempt is claimed after the time at which the extra attempt was due.
     cluster.stop_node(1).await;
     cluster.start_node_ahead(1, Duration::from_secs(5)).await;
     shop.run("do:charge", Outcome::Error("down".to_owned())).await;

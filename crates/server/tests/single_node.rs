@@ -23,7 +23,7 @@ async fn topic_lifecycle_from_creation_to_deletion() {
     let address = cluster.place(1).client;
     let mut topics = nodes::topics(&address).await;
 
-    // Create: defaults apply, with a warning about having only one node.
+    // A new topic gets the defaults, and a warning about having only one node.
     let topic = v1::Topic { name: "books".to_owned(), partitions: Some(3), ..Default::default() };
     let request = v1::CreateTopicRequest { topic: Some(topic.clone()), request_id: "first".to_owned() };
     let response = topics.create_topic(request.clone()).await.unwrap().into_inner();
@@ -33,10 +33,10 @@ async fn topic_lifecycle_from_creation_to_deletion() {
         (created.partitions, created.replication_factor, created.max_message_bytes),
         (Some(3), Some(1), 1 << 20)
     );
-    // Again with the same request id: the same topic.
+    // Repeating the request with the same request id returns the same topic.
     assert_eq!(topics.create_topic(request).await.unwrap().into_inner().topic.unwrap().topic_id, created.topic_id);
 
-    // Updated: only what the mask names, and only from the version that was read.
+    // An update changes only the fields in its mask, and only if the etag is still current.
     let labels = BTreeMap::from([("team".to_owned(), "blue".to_owned())]);
     let change = v1::Topic { labels: labels.clone(), max_message_bytes: 5, etag: created.etag.clone(), ..topic };
     let update_mask = Some(prost_types::FieldMask { paths: vec!["labels".to_owned()] });
@@ -46,7 +46,7 @@ async fn topic_lifecycle_from_creation_to_deletion() {
     let stale = topics.update_topic(request).await.unwrap_err();
     assert_eq!(refusal(&stale).1, "ETAG_MISMATCH");
 
-    // Status: every partition has a leader and reports its log end.
+    // The status shows the leader and the log end of every partition.
     publish(&address, "books", Some(1), &["a", "b"]).await;
     let request = v1::GetTopicRequest { name: "books".to_owned() };
     let status = topics.get_topic(request.clone()).await.unwrap().into_inner().topic.unwrap().partition_status;
@@ -54,7 +54,7 @@ async fn topic_lifecycle_from_creation_to_deletion() {
         status.iter().map(|it| (it.partition, it.leader_node_id, it.end_offset, it.unavailable)).collect();
     assert_eq!(ends, [(0, 1, 0, false), (1, 1, 2, false), (2, 1, 0, false)]);
 
-    // Listed: in pages, in the order of names.
+    // Topics are listed in pages, ordered by name.
     create(&address, "apples", 1).await;
     create(&address, "cherries", 1).await;
     let mut names = Vec::new();
@@ -70,7 +70,7 @@ async fn topic_lifecycle_from_creation_to_deletion() {
     }
     assert_eq!(names, ["apples", "books", "cherries"]);
 
-    // Deleted: gone for publishers and readers, and its name is free again.
+    // A deleted topic can't be found, and its name can be used again for an empty topic.
     topics.delete_topic(v1::DeleteTopicRequest { name: "books".to_owned(), ..Default::default() }).await.unwrap();
     assert_eq!(refusal(&topics.get_topic(request).await.unwrap_err()).1, "TOPIC_NOT_FOUND");
     let again = create(&address, "books", 1).await;
@@ -94,7 +94,7 @@ async fn reads_start_at_every_kind_of_position() {
     let cases = [
         (Position::Earliest(v1::position::Earliest {}), &["a", "b", "c", "d"][..]),
         (Position::Latest(v1::position::Latest {}), &[]),
-        // In the middle of a batch.
+        // This offset lies in the middle of a batch.
         (Position::Offset(1), &["b", "c", "d"]),
         (Position::Offset(4), &[]),
         (Position::Last(2), &["c", "d"]),
@@ -143,7 +143,7 @@ async fn a_lagging_reader_gets_an_error_when_its_topic_is_deleted() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     create(&address, "films", 1).await;
-    // More than the node reads ahead and the connection holds.
+    // Publish more than the node reads ahead and the connection holds, so that the reader lags.
     let large = "x".repeat(1_000_000);
     for _ in 0..24 {
         publish(&address, "films", None, &[&large]).await;
@@ -153,7 +153,7 @@ async fn a_lagging_reader_gets_an_error_when_its_topic_is_deleted() {
     assert!(films.message().await.unwrap().is_some());
     let delete = v1::DeleteTopicRequest { name: "films".to_owned(), ..Default::default() };
     nodes::topics(&address).await.delete_topic(delete).await.unwrap();
-    // A later topic has a leader once the rows of the deleted one are gone.
+    // Creating another topic waits until the node has deleted the rows of the first one.
     create(&address, "books", 1).await;
     let ended = loop {
         match films.message().await {
@@ -294,7 +294,7 @@ async fn batches_are_delivered_as_the_bytes_that_were_sent() {
 #[tokio::test(flavor = "multi_thread")]
 async fn batches_beyond_the_in_flight_limit_are_refused_and_not_appended() {
     let mut cluster = Cluster::prepare(1);
-    // One batch of 17 MiB fits in 18 MiB, a second one doesn't.
+    // One of the test's batches of 12 MiB fits into the limit of 18 MiB, but two don't.
     let node = cluster.try_start(1, &["limits.in_flight_bytes=18874368"]).await.unwrap();
     cluster.nodes.insert(1, node);
     let address = cluster.place(1).client;
@@ -360,7 +360,7 @@ async fn unread_responses_do_not_hold_the_in_flight_budget() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_without_a_quorum_fails_with_no_leader_before_its_deadline() {
-    // The second voter never comes: there is no quorum.
+    // The second voter never starts, so there is no quorum.
     let cluster = {
         let mut cluster = Cluster::prepare(2);
         cluster.start_node(1).await;
@@ -370,8 +370,8 @@ async fn a_request_without_a_quorum_fails_with_no_leader_before_its_deadline() {
     let topic = v1::Topic { name: "books".to_owned(), ..Default::default() };
     let body = v1::CreateTopicRequest { topic: Some(topic), request_id: String::new() }.encode_to_vec();
 
-    // Plain HTTP/2, because tonic's client has a timer of its own, which wins on a busy machine. A handler that ignored
-    // the deadline would still be cut off by the server, with a status that has no reason.
+    // Use plain HTTP/2, because tonic's client has its own timer, which fires first on a busy machine. If the handler
+    // ignored the deadline, the server would still cut it off, but with a status that has no reason.
     let (mut client, connection) = h2::client::handshake(TcpStream::connect(&address).await.unwrap()).await.unwrap();
     tokio::spawn(connection);
     let request = http::Request::post(format!("http://{address}/quorate.v1.TopicService/CreateTopic"));

@@ -48,7 +48,7 @@ async fn get(address: &str, name: &str) -> Result<v1::Subscription, Status> {
     Ok(nodes::subscriptions(address).await.get_subscription(request).await?.into_inner().subscription.unwrap())
 }
 
-/// The names of a list, page by page.
+/// Lists the subscriptions of a topic, or all if `topic` is empty, and returns the names from all pages.
 async fn names(address: &str, topic: &str, page_size: u32) -> Vec<String> {
     let mut client = nodes::subscriptions(address).await;
     let mut request = v1::ListSubscriptionsRequest { topic: topic.to_owned(), page_size, page_token: String::new() };
@@ -90,7 +90,7 @@ async fn subscription_lifecycle_from_creation_to_deletion() {
     create(&address, "dead", 1).await;
     let mut client = nodes::subscriptions(&address).await;
 
-    // Created: with defaults.
+    // A new subscription gets the defaults.
     let request = v1::CreateSubscriptionRequest {
         subscription: Some(subscription("billing", "books")),
         start: None,
@@ -101,7 +101,7 @@ async fn subscription_lifecycle_from_creation_to_deletion() {
     let exponential = Exponential { minimum: seconds(1), maximum: seconds(600), jitter_percent: Some(20) };
     assert_eq!(created.retry_policy, Some(v1::RetryPolicy { backoff: Some(Backoff::Exponential(exponential)) }));
     assert_eq!((&created.dead_letter_policy, created.ordered), (&None, false));
-    // Again with the same request id: the same subscription, which begins where it did.
+    // Repeating the request with the same request id returns the same subscription, with its original start.
     let before = starts(&cluster, 1, "billing").await;
     publish(&address, "books", Some(1), &["a", "b"]).await;
     let again = client.create_subscription(request).await.unwrap().into_inner().subscription.unwrap();
@@ -110,7 +110,7 @@ async fn subscription_lifecycle_from_creation_to_deletion() {
     let taken = subscribe(&address, subscription("billing", "films"), None).await.unwrap_err();
     assert_eq!((taken.code(), refusal(&taken).1.as_str()), (Code::AlreadyExists, "SUBSCRIPTION_EXISTS"));
 
-    // Updated: only what the mask names, and only from the version that was read.
+    // An update changes only the fields in its mask, and only if the etag is still current.
     let labels = BTreeMap::from([("team".to_owned(), "blue".to_owned())]);
     let wanted = v1::Subscription {
         labels: labels.clone(),
@@ -133,7 +133,7 @@ async fn subscription_lifecycle_from_creation_to_deletion() {
     let changed = change(&address, subscription("billing", ""), &["retry_policy", "dead_letter_policy"]).await.unwrap();
     assert_eq!((changed.retry_policy, changed.dead_letter_policy), (created.retry_policy, None));
 
-    // Listed: in pages, in the order of names, of all topics or of one.
+    // Subscriptions are listed in pages, ordered by name, for all topics or for one.
     for (name, topic) in [("archive", "books"), ("search", "films"), ("zoo", "books")] {
         subscribe(&address, subscription(name, topic), None).await.unwrap();
     }
@@ -141,7 +141,7 @@ async fn subscription_lifecycle_from_creation_to_deletion() {
     assert_eq!(names(&address, "books", 1).await, ["archive", "billing", "zoo"]);
     assert_eq!(names(&address, "dead", 0).await, Vec::<String>::new());
 
-    // Delete: the name can be reused, but the id can't.
+    // After a deletion the name can be used again, but the new subscription gets a new id.
     let request = v1::DeleteSubscriptionRequest { name: "billing".to_owned(), request_id: "gone".to_owned() };
     client.delete_subscription(request.clone()).await.unwrap();
     assert_eq!(refusal(&get(&address, "billing").await.unwrap_err()).1, "SUBSCRIPTION_NOT_FOUND");
@@ -188,7 +188,7 @@ async fn a_subscription_starts_at_the_requested_position() {
         (position(time(0)), [0, 0]),
         (position(time(1 << 40)), [3, 1]),
     ];
-    // At every node, so that most partitions' leaders are elsewhere.
+    // Subscribe at every node, so that most partitions' leaders are on other nodes.
     for place in &cluster.places {
         for (number, (start, expected)) in cases.iter().enumerate() {
             let name = format!("case-{number}-at-{}", place.id);
@@ -218,7 +218,7 @@ async fn a_subscription_starts_at_the_requested_position() {
 async fn creating_a_subscription_fails_while_a_partition_has_no_leader() {
     let mut cluster = Cluster::start(3).await;
     let first = cluster.place(1).client;
-    // One copy of each partition, on three nodes.
+    // Each partition has only one replica, and the three partitions are on three nodes.
     let topic = v1::Topic {
         name: "books".to_owned(),
         partitions: Some(3),
@@ -267,7 +267,7 @@ async fn invalid_subscriptions_are_refused() {
         |seconds, nanos| v1::Subscription { ack_deadline: Some(prost_types::Duration { seconds, nanos }), ..sound() };
     let many = (0..65).map(|n| (format!("label-{n}"), String::new())).collect::<BTreeMap<_, _>>();
     let linear = |first, step, maximum| Some(Backoff::Linear(Linear { first, step, maximum }));
-    // Reason, field, value, limit.
+    // Each case has an invalid subscription, and the reason, field, value and limit of its error.
     let cases = [
         (subscription("", "books"), ["INVALID_NAME", "name", "", "249"]),
         (subscription("_system", "books"), ["RESERVED_NAME", "name", "_system", ""]),

@@ -30,14 +30,14 @@ async fn a_follower_forwards_requests_unless_they_ask_for_direct_routing() {
     let leader = leaders(&first, "books").await[0];
     let follower = cluster.places.iter().find(|place| place.id != leader).unwrap().client.clone();
 
-    // Publishing and reading through a node that doesn't lead.
+    // A follower forwards publishes and reads to the leader.
     let sent = publish(&follower, "books", None, &["a", "b"]).await;
     assert_eq!(sent[1].offset, 1);
     for place in &cluster.places {
         assert_eq!(texts(&read_from(&place.client, "books", None).await.unwrap()), ["a", "b"], "node {}", place.id);
     }
 
-    // With direct routing it names the leader instead, and appends nothing.
+    // With direct routing, the follower names the leader instead, and appends nothing.
     assert_eq!(leaders(&follower, "books").await, [leader]);
     let request = v1::PublishRequest { topic: "books".to_owned(), partition: None, messages: vec![message("c")] };
     let results = nodes::publisher(&follower).await.publish(direct(request)).await.unwrap().into_inner().results;
@@ -149,8 +149,8 @@ async fn restart_all_and_read(cluster: &mut Cluster, expected: usize) {
     assert_eq!(before, after);
 }
 
-/// A node that shuts down refuses forwarded calls while it still leads. Clients of the other nodes must not be sent
-/// away.
+/// A node that shuts down refuses forwarded calls while it still leads. The other nodes must not pass that refusal on
+/// to their own clients.
 #[tokio::test]
 async fn a_forwarded_subscriber_outlasts_the_shutdown_of_the_leader() {
     let mut cluster = Cluster::start(3).await;
@@ -163,8 +163,8 @@ async fn a_forwarded_subscriber_outlasts_the_shutdown_of_the_leader() {
     let mut forwarded = Stream::open(&follower, "billing", 1_000).await;
     forwarded.at_least(1).await;
 
-    // An unfinished request keeps the leader draining for all of `limits.drain_ms`. On this test's single thread, it is
-    // admitted before a later call on the same connection is answered.
+    // An unfinished request keeps the leader draining for all of `limits.drain_ms`. The test runs on a single thread,
+    // so the answer to the later pull on the same connection proves that the leader has admitted that request.
     let mut client = stream::subscribers(&cluster.place(leader).client).await;
     let mut silent = client.clone();
     let mut unfinished = Box::pin(silent.subscribe(futures::stream::pending()));

@@ -50,7 +50,7 @@ async fn a_transaction_is_atomic_and_idempotent() {
     assert_eq!(committed.pending, 0);
     assert!(committed.published.iter().all(|published| !published.message_id.is_empty()), "{committed:?}");
     assert_eq!(all(&address, "invoices").await, ["1", "1"]);
-    // The same request again, at another node.
+    // Repeating the request at another node publishes nothing more.
     let again = commit(&cluster.place(2).client, both("1")).await.unwrap();
     assert_eq!((again.pending, again.published.len()), (0, 3));
 
@@ -102,7 +102,7 @@ async fn transactions_that_ack_the_same_message_publish_their_output_only_once()
     assert!(refused.message().contains("an ack id of subscription billing"), "{}", refused.message());
     assert_eq!(all(&address, "invoices").await, ["tea and cup"]);
 
-    // Another subscription may use the same id.
+    // A transaction of another subscription may use the same transaction id.
     let mut shipping = Stream::open(&address, "shipping", 10).await;
     let other = v1::CommitTransactionRequest {
         subscription: "shipping".to_owned(),

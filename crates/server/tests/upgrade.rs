@@ -1,4 +1,5 @@
-//! An upgrade that is held, taken back and finished. A node of an older level stands for the older version.
+//! `cluster.hold_upgrade` keeps the cluster at its old feature level, so that nodes can go back to the older version
+//! until the upgrade is finished. A node that reports an older level stands for the older version.
 
 #![allow(clippy::unwrap_used)]
 
@@ -28,7 +29,7 @@ async fn level(address: &str) -> (u32, bool) {
     (status.feature_level, status.upgrade_held)
 }
 
-/// The new level, or the text of a final refusal.
+/// Finishes the upgrade. Returns the new feature level, or the message of the refusal.
 async fn finish(address: &str) -> Result<u32, String> {
     nodes::eventually("the metadata has a leader", async || {
         match clusters(address).await.finish_upgrade(v1::FinishUpgradeRequest {}).await {
@@ -165,7 +166,7 @@ async fn a_schema_that_a_node_of_level_5_cannot_compile_waits_for_level_6() {
             name: r#type.as_str_name().to_lowercase(),
             r#type: r#type.into(),
             definition: definition.to_owned(),
-            // A compatibility needs level 5, which must not replace the higher level of the definition.
+            // The field `compatibility` needs level 5. That must not lower the level that the definition needs.
             compatibility: v1::SchemaCompatibility::Backward.into(),
             ..Default::default()
         };

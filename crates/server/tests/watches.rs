@@ -1,4 +1,4 @@
-//! `WatchMessages` reports the true end of each message, and refuses wrong input.
+//! `WatchMessages` reports the final state of each watched message, and refuses wrong input.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! Streams of either protocol leave capacity for calls.
+//! Long-lived streams, over gRPC or HTTP, can't use up the capacity that unary calls need.
 
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -10,7 +10,8 @@ use crate::nodes::{Cluster, channel, eventually, refusal};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_at_its_limit_of_streams_still_makes_calls() {
-    // By default, a connection takes the five streams for each of 26 subscriptions that Google's Node client opens.
+    // The default limit must allow 130 streams on a connection: Google's Node client opens five for each of 26
+    // subscriptions.
     for (settings, count) in [(&[][..], 130), (&["limits.streams_per_connection=3"][..], 3)] {
         let cluster = Cluster::start_one_with(settings).await;
         let mut client = ClusterServiceClient::new(channel(&cluster.place(1).client).await);

@@ -28,7 +28,7 @@ async fn a_read_resumes_from_its_next_offsets() {
     let (_, offsets) = read(&address, "start.earliest=false").await;
     assert_eq!(offsets, json!({"0": 3, "1": 1}));
 
-    // A partition that was added in between is read from its beginning, whatever the start was.
+    // A partition that was added since the last read is read from its beginning, even with `start.latest`.
     grow(&address, "books", 3).await;
     for (partition, data) in [(0, "a"), (1, "b"), (2, "c")] {
         publish(&address, "books", Some(partition), &[data]).await;
@@ -54,7 +54,7 @@ async fn a_read_resumes_from_its_next_offsets() {
     cluster.stop().await;
 }
 
-/// A connection of an `EventSource`.
+/// A connection that reads server-sent events, as a browser's `EventSource` does.
 struct Events {
     lines: Lines<BufReader<TcpStream>>,
     last_id: String,
@@ -107,7 +107,8 @@ async fn an_event_source_that_reconnects_gets_each_message_once() {
     publish(&address, "books", Some(1), &["c"]).await;
     assert_eq!(events.object().await["data"], "c");
 
-    // An error status would end an `EventSource` for good, so only a permanent error gets one.
+    // An `EventSource` never reconnects after an HTTP error status. So only a permanent error gets one, and a temporary
+    // error is sent as an event.
     create(&address, "wide", 21).await;
     let reconnect = async |topic: &str, id: &str| {
         let id = format!("last-event-id: {id}");

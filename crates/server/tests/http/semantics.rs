@@ -43,7 +43,7 @@ async fn a_request_body_of_the_wrong_type_gets_415_and_one_that_is_too_large_get
     assert_eq!(create("content-type: text/plain", r#"{"name":"books"}"#).await.status, 200);
     assert_eq!(create("content-type: application/x-www-form-urlencoded", r#"{"name":"#).await.status, 400);
     assert_eq!(create("content-type: application/json", "name=books").await.status, 400);
-    // This exceeds only the limit of the service.
+    // This body is below the limit of HTTP requests, but above that of the topic service.
     assert_eq!(post(&address, "/v1/topics", &json!({"name": "x".repeat(300_000)})).await.status, 413);
     cluster.stop().await;
 }

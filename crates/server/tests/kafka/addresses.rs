@@ -41,7 +41,7 @@ async fn a_client_is_given_the_addresses_of_the_listener_that_it_came_through() 
     http.stream().write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     assert_closed(http.stream(), "the listener serves nothing but Kafka").await;
 
-    // A node that gives its listener up is reached at its client address.
+    // If a node restarts without `listen.kafka`, Kafka clients are given its ordinary client address.
     cluster.stop_node(2).await;
     start(&mut cluster, 2, &[]).await;
     await_brokers(&first, &["kafka-1.example.com:9092", &inside[1]]).await;

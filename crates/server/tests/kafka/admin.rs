@@ -122,11 +122,13 @@ async fn each_topic_of_a_create_request_has_its_own_result_and_validate_only_giv
     let cluster = Cluster::start(1).await;
     let mut client = connect_to(&cluster, 1).await;
     create(&mut client, topic("taken", 1, &[])).await;
+
     let replicas = |name, replication_factor| CreatableTopic { replication_factor, ..topic(name, 1, &[]) };
     let assigned = |name, partition_index, node| CreatableTopic {
         assignments: vec![CreatableReplicaAssignment { partition_index, broker_ids: vec![node] }],
         ..topic(name, -1, &[])
     };
+
     let longest = "_".repeat(249);
     let cases = [
         (topic(&longest, 1, &[("segment.bytes", "52428800")]), E::NONE, ""),
@@ -145,6 +147,7 @@ async fn each_topic_of_a_create_request_has_its_own_result_and_validate_only_giv
         (assigned("h", 0, 2), E::INVALID_REPLICA_ASSIGNMENT, "names node 2"),
         (assigned("i", 1, 1), E::INVALID_REPLICA_ASSIGNMENT, "numbered from 0"),
     ];
+
     for validate_only in [true, false] {
         let topics = cases.iter().map(|(topic, ..)| topic.clone()).chain([topic("twice", 2, &[])]).collect();
         let results = create_all(&mut client, topics, validate_only).await;
@@ -171,7 +174,8 @@ async fn an_election_gives_a_partition_its_preferred_leader() {
         let request = ElectLeadersRequest { election_type, topic_partitions, ..Default::default() };
         client.call(2, &request).await.unwrap().replica_election_results[0].partition_result[0].error_code
     };
-    // The preferred replica also takes the leadership back by itself, so the election may come too late.
+    // Move the leadership away first. Retry, because the preferred replica also takes it back by itself, possibly
+    // before the election.
     eventually("an election moves the leadership", async || {
         let request = v1::TransferLeaderRequest { topic: "orders".to_owned(), partition: 0, target_node_id: 0 };
         clusters(&address).await.transfer_leader(request).await.ok()?;

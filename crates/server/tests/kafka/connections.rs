@@ -43,7 +43,7 @@ async fn await_metric(cluster: &Cluster, line: &str) {
     eventually(line, async || nodes::get(&address, "/metrics").await.lines().any(|it| it == line).then_some(())).await;
 }
 
-/// A frame with a header that isn't flexible.
+/// Builds a request frame with correlation id 7, whose header has the old format without tagged fields.
 fn frame(key: i16, version: i16, body: &[u8]) -> Vec<u8> {
     let content = [&key.to_be_bytes()[..], &version.to_be_bytes(), &[0, 0, 0, 7, 0xff, 0xff], body].concat();
     [&u32::try_from(content.len()).unwrap().to_be_bytes()[..], &content].concat()
@@ -56,7 +56,7 @@ async fn kafka_clients_negotiate_versions_and_pipeline_requests_on_the_native_cl
     create(&address, "orders", 1).await;
     let mut client = connect_to_leader(&cluster, "orders", 0).await;
 
-    // A newer client learns the range of ApiVersions, and keeps its connection.
+    // A client that sends too new a version of ApiVersions is told the supported range, and keeps its connection.
     client.stream().write_all(&frame(18, 99, b"anything")).await.unwrap();
     let (number, refused) = client.receive_numbered::<ApiVersionsRequest>(0).await.unwrap();
     let ranges: Vec<_> = refused.api_keys.iter().map(|it| (it.api_key, it.min_version, it.max_version)).collect();
@@ -69,7 +69,8 @@ async fn kafka_clients_negotiate_versions_and_pipeline_requests_on_the_native_cl
         assert!(version < 3 || features == expected, "{features:?}");
     }
 
-    // More requests than the pipeline holds; every third has no response. The last one must see them all.
+    // Send more requests than the node's pipeline holds. Every third has `acks=0`, and so gets no response. The final
+    // fetch must see the records of all of them.
     let acks = |number: i64| if number % 3 == 1 { 0 } else { -1 };
     for number in 0..60 {
         client.send(9, &produce("orders", acks(number), &one(number.to_string()))).await.unwrap();
@@ -95,7 +96,7 @@ async fn kafka_clients_negotiate_versions_and_pipeline_requests_on_the_native_cl
     await_metric(&cluster, r#"quorate_kafka_closed_connections_total{cause="produce_failed"} 1"#).await;
     await_metric(&cluster, r#"quorate_kafka_requests_total{api="Produce",error="NONE"} 100"#).await;
 
-    // A client that leaves frees its waiting request.
+    // If a client disconnects, its waiting fetch ends.
     let mut client = connect(&address).await;
     client.send(12, &fetch("orders", 100)).await.unwrap();
     await_metric(&cluster, "quorate_kafka_open_connections 1").await;
@@ -147,7 +148,8 @@ async fn a_malformed_frame_closes_only_its_connection_and_a_bad_batch_fails_alon
     let refused = good.call(9, &produce("orders", -1, &bomb)).await.unwrap();
     assert_eq!(refused.first_error(), ErrorCode::MESSAGE_TOO_LARGE, "{refused:?}");
 
-    // A frame that never arrives holds the budget. Small requests pass, and a large one follows when it has gone.
+    // A frame that never completes holds nearly all of `limits.receive_bytes`. Small requests still pass. A large one
+    // waits until the stalled connection is closed.
     let mut stalled = connect(&address).await;
     stalled.stream().write_all(&(20_i32 << 20).to_be_bytes()).await.unwrap();
     stalled.stream().write_all(&vec![0; 19 << 20]).await.unwrap();

@@ -125,7 +125,8 @@ async fn a_rebalance_continues_at_a_new_coordinator_and_any_node_shows_the_group
     assert_eq!(assigned(&waiting), (2, Some(vec![])));
     assert_eq!(assigned(&send_to_any(&cluster, &acknowledge("g", &revoked)).await.1), (2, None));
     assert_eq!(assigned(&send_to_any(&cluster, &beat("g", "b", 2)).await.1), (2, Some(vec![2, 3])));
-    // That response is lost. The assignment is repeated until the member reports it.
+    // The member acts as if that response were lost. The assignment is repeated until the member reports that it has
+    // it.
     let repeated = send_to_any(&cluster, &beat("g", "b", 2)).await.1;
     assert_eq!(assigned(&repeated), (2, Some(vec![2, 3])));
     assert_eq!(assigned(&send_to_any(&cluster, &acknowledge("g", &repeated)).await.1), (2, None));
@@ -279,7 +280,8 @@ async fn a_group_that_receives_records_without_committing_is_reported_until_its_
     create(&address, "orders", 1).await;
     connect_as_consumer(&cluster).await;
     assert_eq!(assigned(&send_to_any(&cluster, &join("g", "a")).await.1), (1, Some(vec![0])));
-    // Only records that arrive after the coordinator's first sample count.
+    // Keep publishing, because the finding counts only records that arrive after the coordinator's first look at the
+    // group.
     let publishing = async {
         let mut pace = tokio::time::interval(std::time::Duration::from_millis(100));
         loop {

@@ -48,7 +48,7 @@ async fn join_with_pattern(cluster: &Cluster, group: &str, pattern: &str) {
 
 /// Joins a classic group. Its members resolve a pattern themselves, and send the names of the topics.
 async fn join_classic_group(cluster: &Cluster, group: &str, topics: &[&str]) {
-    // The metadata has a version, the topics, and null as the user's data.
+    // Encode the member's subscription by hand: version 0, the topics, and null as the user data.
     let mut metadata: Vec<u8> = vec![0, 0];
     metadata.extend(u32::try_from(topics.len()).unwrap().to_be_bytes());
     for topic in topics {

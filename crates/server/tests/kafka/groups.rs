@@ -19,10 +19,10 @@ use quorate_kafka_wire::{ErrorCode, Field, Request};
 use super::{Kafka, connect};
 use crate::nodes::{Cluster, eventually};
 
-/// A consumer's metadata with the topic `orders`.
+/// The encoded subscription of a consumer of the topic `orders`, which JoinGroup carries as metadata.
 const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x01\0\x06orders\xff\xff\xff\xff";
 
-/// A member as its client knows it.
+/// A member of a group, with the id and generation that its client knows.
 #[derive(Clone, Debug)]
 struct Member {
     group: String,
@@ -31,7 +31,7 @@ struct Member {
 }
 
 impl Member {
-    /// A client that is no member.
+    /// A client that hasn't joined the group.
     fn outsider(group: &str) -> Self {
         Self { group: group.to_owned(), id: String::new(), generation: -1 }
     }
@@ -54,7 +54,7 @@ impl Member {
         }
     }
 
-    /// Assigns each of `members` its own id.
+    /// A SyncGroup request in which the assignment of each of `members` is its own id.
     fn sync(&self, members: &[&Member]) -> SyncGroupRequest {
         let assignment =
             |it: &&Member| SyncGroupRequestAssignment { member_id: it.id.clone(), assignment: it.id.clone().into() };
@@ -139,12 +139,12 @@ pub(super) async fn at_coordinator<R: Request>(
     .await
 }
 
-/// A node on which a group's first rebalance doesn't wait, and a connection to it. It has the topic `orders`.
+/// Starts one node with the topic `orders`, and connects to it. A group's first rebalance has no initial delay there.
 async fn single_node() -> (Cluster, Kafka) {
     let cluster = Cluster::start_one_with(&["kafka.initial_rebalance_delay_ms=0"]).await;
     crate::nodes::create(&cluster.place(1).client, "orders", 2).await;
     let mut client = connect(&cluster.place(1).client).await;
-    // Waits until all coordinators are ready.
+    // Look up so many groups that each coordinator is asked, and wait until all are ready.
     for number in 0..100 {
         let group = format!("warm-{number}");
         eventually("the coordinator is ready", async || {

@@ -49,6 +49,7 @@ fn batch(values: &[&str]) -> KafkaBatch {
     KafkaBatch::of(values.iter().map(|value| KafkaRecord::of((*value).to_owned())))
 }
 
+/// A batch of the idempotent producer with this id and epoch.
 fn sequenced(values: &[&str], (id, epoch, sequence): (i64, i16, i32)) -> KafkaBatch {
     KafkaBatch { producer: Some(KafkaProducer { id, epoch, sequence }), ..batch(values) }
 }

@@ -30,7 +30,7 @@ async fn metadata_follows_topics_leaders_and_nodes() {
     }
     assert!(metadata(&mut client, &[]).await.topics.is_empty());
 
-    // A topic is found by its id, with or without an empty name, and only in its own cluster.
+    // A topic is found by its id, whether the request's name is empty or null. An id of another cluster is unknown.
     let by_id = |topic_id, name: Option<&str>| MetadataRequestTopic { topic_id, name: name.map(str::to_owned) };
     let topics = Some(vec![by_id(before.topic_id, Some("")), by_id(before.topic_id, None), by_id(Uuid([7; 16]), None)]);
     let response = client.call(12, &MetadataRequest { topics, ..Default::default() }).await.unwrap();

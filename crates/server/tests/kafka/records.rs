@@ -101,7 +101,8 @@ async fn a_binary_key_and_a_null_value_survive_fetch_routes_and_dead_letters() {
     cluster.stop().await;
 }
 
-/// The base offsets and sizes of batches, which must have version 1 and hold their own offsets as data.
+/// Returns the base offset and the number of records of each batch. Checks that each batch has the native format of
+/// version 1, and that each record's data is its own offset.
 fn native_batches(topic_id: u64, batches: impl IntoIterator<Item = (u64, Bytes)>) -> Vec<(u64, usize)> {
     let check = |(base_offset, bytes): (u64, Bytes)| {
         let batch = RecordBatch::decode_from_client(bytes, PartitionId::new(TopicId::new(topic_id), 0)).unwrap();

@@ -80,7 +80,7 @@ async fn a_share_consumer_and_the_operator_learn_of_an_unfinished_upgrade() {
     let versions = eventually("the node serves Kafka's clients", async || {
         connect(&address).await.call(3, &ApiVersionsRequest::default()).await.ok()
     });
-    // librdkafka sends only the requests that a node offers.
+    // The node must offer the request although it refuses it, because librdkafka sends only requests that are offered.
     assert!(versions.await.api_keys.iter().any(|api| api.api_key == Api::ShareGroupHeartbeat.key()));
 
     let mut member = connect(&address).await.with_client_id("mailer");

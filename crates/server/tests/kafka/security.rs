@@ -27,7 +27,8 @@ use crate::nodes::{Cluster, create, eventually};
 
 type Identity = (CertificateDer<'static>, PrivateKeyDer<'static>);
 
-/// Connects with TLS and without ALPN, as Kafka's clients do. Waits until the node has its certificate.
+/// Connects to `listener` with TLS and without ALPN, as Kafka's clients do. Fetches the cluster's CA from `address`
+/// with the key `admin`, and waits until the node has its certificate.
 async fn connect_securely(
     (address, admin): (&str, &str),
     listener: &str,
@@ -93,7 +94,8 @@ async fn a_closed_cluster_serves_only_callers_with_a_valid_key() {
     let early = SaslAuthenticateRequest { auth_bytes: Bytes::from(plain(&admin)) };
     assert_eq!(connect(&address).await.call(2, &early).await.unwrap().error_code, ErrorCode::ILLEGAL_SASL_STATE);
 
-    // Old clients send their message without a header. This key was read from a file with its line end.
+    // After a handshake of version 0, old clients send their SASL message without a request header. The key ends with a
+    // line break, as if it were read from a file.
     let mut old = connect(&address).await;
     let message = plain(&format!("{admin}\r\n"));
     old.call(0, &SaslHandshakeRequest { mechanism: "PLAIN".to_owned() }).await.unwrap();
@@ -155,7 +157,7 @@ async fn oauth_tokens_and_client_certificates_authenticate_kafka_clients() {
     }
     let orders = metadata_request(&["orders"]);
 
-    // The allowed clock skew is one minute, so a token of -58 seconds is valid for two more.
+    // The allowed clock skew is one minute, so a token that expired 58 seconds ago is valid for two more seconds.
     let bearer = |subject: &str, seconds: i64| {
         let expires = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().checked_add_signed(seconds);
         let claims = serde_json::json!({

@@ -28,7 +28,7 @@ const RELEASE: i8 = 2;
 const REJECT: i8 = 3;
 const RENEW: i8 = 4;
 
-/// The acknowledgement of a range of offsets.
+/// An acknowledgement: the first offset, the last offset, and one of the types above.
 type Ack = (i64, i64, i8);
 
 /// A member with a session for partition 0.

@@ -47,7 +47,7 @@ struct Writer {
     name: String,
     id: i64,
     epoch: i16,
-    /// Whether it uses the versions of KIP-890.
+    /// Whether the producer uses the request versions of KIP-890, in which each transaction gets a new epoch.
     is_new: bool,
     sequences: std::collections::BTreeMap<String, i32>,
 }
@@ -80,7 +80,7 @@ impl Writer {
         added.iter().map(|topic| topic.results_by_partition[0].partition_error_code).collect()
     }
 
-    /// The next request with one record. A value `KEY=…` gives it a key.
+    /// Builds the next Produce request, with one record. A value of the form `KEY=…` also sets the record's key.
     fn request(&mut self, topic: &str, value: &str) -> ProduceRequest {
         let sequence = self.sequences.entry(topic.to_owned()).or_default();
         let producer = Some(KafkaProducer { id: self.id, epoch: self.epoch, sequence: *sequence });

@@ -51,7 +51,7 @@ impl Stream {
         Self { requests, responses: responses.into_inner(), settled: BTreeMap::new() }
     }
 
-    pub async fn say(&self, request: Request) {
+    pub async fn send(&self, request: Request) {
         self.requests.send(v1::SubscribeRequest { request: Some(request) }).await.unwrap();
     }
 

@@ -58,7 +58,7 @@ async fn age_seconds(address: &str, name: &str) -> Option<i64> {
     native(address, name).await.retention.unwrap().age.map(|age| age.seconds)
 }
 
-/// Sets a topic's retention natively. The error is the refused field.
+/// Sets a topic's retention through the native API. If that is refused, returns the field that the error names.
 async fn set_age(address: &str, name: &str, seconds: i64) -> Result<(), String> {
     let retention =
         Some(v1::Retention { age: Some(prost_types::Duration { seconds, nanos: 0 }), ..Default::default() });
@@ -101,7 +101,7 @@ async fn topic_settings_changed_through_either_protocol_are_seen_through_the_oth
     set_age(&address, "t", 90).await.unwrap();
     assert_eq!(own_settings(client, "t").await, ["retention.ms=90000", "segment.ms=5"]);
 
-    // `compact` suspends the retention, and remembers it.
+    // The policy `compact` suspends the retention. The topic remembers it, and applies it again once `delete` is added.
     assert_eq!(alter(client, "t", ("cleanup.policy", SET, "compact")).await, ErrorCode::NONE);
     assert_eq!(age_seconds(&address, "t").await, None);
     assert_eq!(native(&address, "t").await.kafka_settings.keys().collect::<Vec<_>>(), ["cleanup.policy", "segment.ms"]);
@@ -168,7 +168,7 @@ async fn a_murmur2_topic_places_keys_like_java_and_refuses_other_placements() {
     }
     assert_eq!(publish(&address, "m", Some(1), keyed("abc")).await, Err("INVALID_ARGUMENT".to_owned()));
 
-    // An older SDK builds its batch for the partition that XXH3 gives.
+    // An older SDK doesn't know murmur2, and builds its batch for the partition that XXH3 gives. That batch is refused.
     let topic_id = native(&address, "m").await.topic_id;
     let partition = Partitioner::Xxh3.partition(b"foobar", 10);
     let mut batch = RecordBatchBuilder::new(PartitionId::new(TopicId::new(topic_id), partition), Codec::None, None);

@@ -1,4 +1,4 @@
-//! Groups outlast their coordinator.
+//! Consumer groups keep their members and offsets when their coordinator fails.
 
 use quorate_kafka_wire::messages::OffsetCommitRequest;
 use quorate_kafka_wire::{ErrorCode, Field};
@@ -40,7 +40,8 @@ async fn losing_the_coordinator_causes_no_rebalance_and_loses_no_offset() {
     cluster.stop_node(lost).await;
     assert_unchanged(&cluster, &member, 1).await;
 
-    // The log is cut while that node is away, so it catches up from a snapshot.
+    // Commit so much that the coordinator's log is purged while the stopped node is away. That node must then catch up
+    // from a snapshot.
     let mut large = member.commit(&[("orders", 0, 2); 100]);
     large.topics.iter_mut().for_each(|topic| topic.partitions[0].committed_metadata = Some("x".repeat(4_096)));
     for _ in 0..12 {

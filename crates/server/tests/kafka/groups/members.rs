@@ -1,4 +1,4 @@
-//! Joining, rebalancing and leaving, and the tools' view of a group.
+//! Joining, rebalancing and leaving, and the requests with which admin tools list, describe and delete groups.
 
 use quorate_kafka_wire::messages::leave_group_request::MemberIdentity;
 use quorate_kafka_wire::messages::{
@@ -78,7 +78,7 @@ async fn two_members_rebalance_and_leave_and_admin_requests_show_each_state_of_t
     assert_eq!(one.call(5, &describe("billing")).await.unwrap().groups[0].group_state, "Dead");
     assert_eq!(committed(&mut one, "billing").await, [""; 0]);
 
-    // No list shows the system topic.
+    // Clients don't see the system topic that stores the groups.
     let all = topics(&address).await.list_topics(v1::ListTopicsRequest::default()).await.unwrap().into_inner().topics;
     assert_eq!(all.iter().map(|topic| topic.name.as_str()).collect::<Vec<_>>(), ["orders"]);
     assert_ne!(metadata(&mut one, &["_quorate.groups"]).await.first_error(), ErrorCode::NONE);
@@ -120,7 +120,7 @@ async fn every_version_of_the_group_requests_works_and_wrong_requests_get_kafkas
     }
     assert_eq!(client.call(5, &describe("wrong")).await.unwrap().groups[0].group_state, "Dead");
 
-    // A static member needs no offered id, and its restart fences the previous instance.
+    // A static member joins without first being given a member id. When it restarts, its previous instance is fenced.
     let fixed = JoinGroupRequest { group_instance_id: Some("pod-0".to_owned()), ..valid() };
     let old = Member::outsider("wrong").after(&client.call(9, &fixed).await.unwrap());
     client.call(5, &old.sync(&[&old])).await.unwrap();

@@ -49,7 +49,8 @@ async fn offsets_are_committed_fetched_and_deleted_per_partition() {
     let invalid = client.call(1, &fetch_offsets(&"g".repeat(2_000), &[("orders", 0)])).await.unwrap();
     assert_eq!(invalid.topics[0].partitions[0].error_code, ErrorCode::INVALID_GROUP_ID);
 
-    // An offset may go back. An epoch that the partition never had comes from another cluster.
+    // A commit may lower an offset. A leader epoch that the partition never had must come from another cluster, and
+    // isn't stored.
     let mut commit = outsider.commit(&[("orders", 0, 3), ("refunds", 0, 4)]);
     commit.topics[0].partitions[0].committed_leader_epoch = 0;
     commit.topics[1].partitions[0].committed_leader_epoch = i32::MAX;
@@ -147,7 +148,7 @@ async fn one_team_cannot_use_up_a_coordinators_memory_with_committed_offsets() {
     let commit = Member::outsider("a.billing").commit(&[("a.orders", 0, 1)]);
     assert_eq!(codes(&mut clients[0], 8, &commit).await, [ErrorCode::NONE]);
 
-    // A native seek beyond the share is reported, but not refused.
+    // A native seek beyond the caller's part of that memory gives a notice, but isn't refused.
     let groups = v1::consumer_group_service_client::ConsumerGroupServiceClient::new(nodes::channel(&address).await);
     let seek = async |secret: &str, name: String, topic: &str| {
         let position = nodes::position(v1::position::Position::Offset(0));

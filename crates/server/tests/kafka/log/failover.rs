@@ -15,8 +15,8 @@ use crate::nodes::{Cluster, create, eventually, ready};
 /// The pause before a producer tries the next node.
 const BACK_OFF: Duration = Duration::from_millis(2);
 
-/// Pipelines five batches from `next` on, as an idempotent producer does. Advances `next` by those that are
-/// acknowledged before the first error.
+/// Pipelines five batches with sequence numbers from `next` on, as an idempotent producer does. Advances `next` past
+/// the batches that are acknowledged before the first error.
 async fn produce_some(client: &mut Kafka, next: &mut i32) -> io::Result<()> {
     let sequences = *next..*next + 5;
     for sequence in sequences.clone() {
@@ -96,6 +96,7 @@ async fn followers_name_the_leader_and_a_new_leader_has_each_record_once() {
         cluster.start_node(node).await;
         ready(&cluster.place(node).client).await;
     }
+
     drop(acknowledged);
     let records = producing.await.unwrap();
     request.topics[0].partitions[0].partition_max_bytes = i32::MAX;

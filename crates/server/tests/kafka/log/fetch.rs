@@ -1,4 +1,4 @@
-//! Fetch.
+//! Kafka's Fetch request: contents, size limits and waiting.
 
 use std::collections::BTreeSet;
 
@@ -111,7 +111,7 @@ async fn fetch_size_limits_starve_no_partition_and_always_let_one_batch_through(
     }
     let size = i32::try_from(bytes.len()).unwrap();
     let mut counts = async |max_bytes, partition_max_bytes| {
-        // The minimum can't be reached, which must not delay a consumer that lags.
+        // `min_bytes` can never be reached. A consumer that lags must get its response at once all the same.
         let mut request = FetchRequest { max_bytes, ..waiting(&[0; 4], i32::MAX) };
         request.topics[0].partitions.iter_mut().for_each(|it| it.partition_max_bytes = partition_max_bytes);
         fetch_as(&mut client, 12, &request).await.iter().map(|data| batches(data).len()).collect::<Vec<_>>()
@@ -127,7 +127,7 @@ async fn fetch_size_limits_starve_no_partition_and_always_let_one_batch_through(
     }
     assert_eq!(served.len(), 4);
 
-    // Native batches are stored compressed, and count with the size that they are sent in.
+    // Native batches are stored compressed, but count against the limit with their size in the response.
     for _ in 0..12 {
         publish(&address, "orders", Some(0), &[&"x".repeat(1_000_000)]).await;
     }

@@ -42,7 +42,7 @@ async fn offsets_are_found_by_timestamps_in_any_order() {
     for (timestamp, offset) in [(LATEST, 0), (EARLIEST, 0), (NEWEST_TIME, -1), (0, -1)] {
         assert_eq!(list_offset(&mut client, "orders", timestamp).await, Ok((offset, -1)), "{timestamp}");
     }
-    // The fillers spread the other batches over several index blocks.
+    // The filler batches spread the three interesting batches over several blocks of the index.
     for (times, fillers) in [([100, 900, 300], 70), ([900, 50, 800], 70), ([700, 800, 10], 0)] {
         let batch = KafkaBatch::of(times.map(|time_ms| KafkaRecord::of("x").at(time_ms)));
         produce(&mut client, "orders", &KafkaBatch { compression: Compression::Lz4, ..batch }).await.unwrap();

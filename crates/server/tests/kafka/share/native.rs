@@ -17,7 +17,8 @@ use crate::kafka::{Kafka, one_node};
 use crate::nodes::stream::{Stream, subscribers};
 use crate::nodes::{Cluster, eventually, publish, subscriptions};
 
-/// Creates the subscription that the group links, with an ack deadline of two minutes and no dead-letter policy.
+/// Creates a subscription with the group's name, which the group then uses as its own. It has an ack deadline of two
+/// minutes and no dead-letter policy.
 async fn create_native_subscription(address: &str) {
     let subscription = v1::Subscription {
         name: GROUP.to_owned(),
@@ -47,8 +48,9 @@ async fn delete_group(cluster: &Cluster) -> ErrorCode {
     at_coordinator(cluster, GROUP, 2, &request).await.1.first_error()
 }
 
-/// Removes the member `a`. The first call also starts the coordinator, which waits for the members of an earlier one
-/// only if a subscription is older than that start.
+/// Removes the member `a`. The first call also starts the group's coordinator. A coordinator that starts after a
+/// subscription was created waits for the members of an earlier coordinator, so a test calls this first to avoid that
+/// wait.
 async fn leave(cluster: &Cluster) {
     assert_eq!(at_coordinator(cluster, GROUP, 1, &heartbeat(GROUP, "a", -1)).await.1.error_code, ErrorCode::NONE);
 }

@@ -212,7 +212,7 @@ async fn a_quota_delays_the_records_of_a_share_fetch_but_not_its_acknowledgement
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rejected_record_is_not_redelivered_even_if_the_dead_letter_outbox_is_full() {
     let (cluster, address, mut client) = one_node(&[TOPIC]).await;
-    // Subscriptions share the room for dead letters that wait, so each of these 20 has room for 50.
+    // The topic's subscriptions share the partition's outbox for dead letters, so each of these 20 has room for 50.
     for name in (1..20).map(|number| format!("other-{number}")) {
         let subscription = Some(v1::Subscription { name, topic: TOPIC.to_owned(), ..Default::default() });
         let request = v1::CreateSubscriptionRequest { subscription, ..Default::default() };
@@ -240,7 +240,7 @@ async fn a_native_nack_with_the_text_rejected_is_retried() {
     // The stream has credit for one delivery, so only the member can get the retry.
     let mut stream = Stream::open(&address, "workers.jobs", 1).await;
     let ack_ids = ids(&stream.deliveries().await);
-    stream.say(Request::Nack(v1::Nack { ack_ids, error: "rejected".to_owned(), ..Default::default() })).await;
+    stream.send(Request::Nack(v1::Nack { ack_ids, error: "rejected".to_owned(), ..Default::default() })).await;
 
     assert_eq!(member.next_response().await, ["0:card#2"]);
     stream.close().await;

@@ -1,4 +1,4 @@
-//! Sessions, members, failover and permissions.
+//! Share sessions and the members of share groups: epochs, failover and permissions.
 
 use quorate_kafka_wire::ErrorCode;
 use quorate_kafka_wire::messages::{FindCoordinatorRequest, ShareAcknowledgeRequest, ShareGroupHeartbeatRequest};

@@ -7,7 +7,8 @@ use quorate_proto::v1::archive_service_client::ArchiveServiceClient;
 use super::{Writer, await_read, one_node, read};
 use crate::nodes::{self, channel, eventually};
 
-/// The first offset of each batch that a released command gets, or the reason of its refusal.
+/// Exports the topic as the backup command of an earlier release does. Returns the first offset of each batch, or the
+/// reason why the export is refused.
 async fn exported(address: &str) -> Result<Vec<u64>, String> {
     let mut archive = ArchiveServiceClient::new(channel(address).await);
     let map = archive.export_metadata(v1::ExportMetadataRequest::default()).await.unwrap().into_inner().cluster_map;
@@ -75,7 +76,8 @@ async fn a_compaction_waits_for_an_open_transaction() {
     writer.write(&mut client, "orders", "a=2").await.unwrap();
     let mut topics = nodes::topics(&address).await;
     let name = || "orders".to_owned();
-    // The maximum lag ends the wait for subscriptions, which would include the transaction.
+    // With a maximum lag, the compaction doesn't wait for subscriptions. That wait would also cover the open
+    // transaction, and so hide the wait that is tested here.
     let compaction =
         v1::Compaction { max_lag: std::time::Duration::from_millis(1).try_into().ok(), ..Default::default() };
     let topic = v1::Topic { name: name(), compaction: Some(compaction), ..Default::default() };

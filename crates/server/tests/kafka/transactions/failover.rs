@@ -37,7 +37,8 @@ async fn a_new_coordinator_finishes_a_decided_transaction_and_followers_hide_abo
     writer.write(&mut orders, "orders", "a").await.unwrap();
     writer.write(&mut connect_to_leader(&cluster, "single", 0).await, "single", "b").await.unwrap();
 
-    // The decision is durable, but its end can't reach the partition before its coordinator has stopped.
+    // The coordinator stores its decision to commit, and stops before it can tell the partition of `single`, whose only
+    // node is down.
     cluster.stop_node(holder).await;
     let node = eventually("the commit is decided", async || {
         let node = coordinator(&mut client, &name, 1).await;

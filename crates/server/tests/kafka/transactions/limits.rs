@@ -1,4 +1,4 @@
-//! The limits of transactions that are settings.
+//! The limits of Kafka's transactions that a node's settings can raise.
 
 use super::*;
 use crate::kafka::connections::produce;

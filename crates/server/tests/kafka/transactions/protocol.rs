@@ -1,4 +1,5 @@
-//! Both versions of the protocol: outcomes, fencing, timeouts, offsets, descriptions and permissions.
+//! Transactions with the protocol before and after KIP-890: outcomes, fencing, timeouts, offsets, descriptions and
+//! permissions.
 
 use quorate_kafka_wire::ErrorCode;
 use quorate_kafka_wire::messages::describe_producers_request::TopicRequest;

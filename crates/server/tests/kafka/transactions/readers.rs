@@ -32,7 +32,8 @@ async fn topic(address: &str) -> v1::Topic {
     nodes::topics(address).await.get_topic(request).await.unwrap().into_inner().topic.unwrap()
 }
 
-/// The ends of an export, and for each of its batches whether it is a placeholder.
+/// Exports the topic. Returns the end of the committed records, the end of the log if a transaction is open, and for
+/// each batch whether it is a placeholder.
 async fn exported(address: &str) -> (u64, Option<u64>, Vec<bool>) {
     let mut archive = ArchiveServiceClient::new(channel(address).await);
     let map = archive.export_metadata(v1::ExportMetadataRequest::default()).await.unwrap().into_inner().cluster_map;
@@ -63,7 +64,8 @@ async fn subscriptions_reads_and_exports_wait_for_open_transactions_and_skip_abo
     assert_eq!(read(&address, "orders").await, ["0:before"]);
     assert_eq!(exported(&address).await, (1, Some(5), vec![false]));
     assert_eq!(status(&address, "all").await.backlog_messages, 1);
-    // The urgent message waits too, and doesn't hold up the one before the transaction.
+    // The urgent message waits behind the open transaction too. It must not hold up the message before that
+    // transaction.
     let mut stream = Stream::open(&address, "all", 10).await;
     assert_eq!(texts(&stream.at_least(1).await), ["before".to_owned()].into());
 
@@ -73,7 +75,8 @@ async fn subscriptions_reads_and_exports_wait_for_open_transactions_and_skip_abo
     assert_eq!(status(&address, "filtered").await.backlog_messages, 2);
     assert_eq!(exported(&address).await, (5, None, vec![false, true, false, true, false]));
 
-    // A node stores a checkpoint when it stops, so only the stored rows have the aborted offsets afterwards.
+    // A node stores a checkpoint when it stops, and doesn't replay the log before it. So after the restart, it must
+    // know the aborted offsets from its stored rows.
     committed.write(&mut client, "orders", "open").await.unwrap();
     drop(client);
     cluster.stop_node(1).await;
@@ -82,7 +85,7 @@ async fn subscriptions_reads_and_exports_wait_for_open_transactions_and_skip_abo
     await_read(&address, "orders", &["0:before", "2:kept", "4:urgent"]).await;
     assert_eq!(status(&address, "filtered").await.backlog_messages, 2);
 
-    // Aborted records aren't lost when retention removes them.
+    // When retention removes aborted records, they don't count as lost messages.
     let mut client = connect(&address).await;
     eventually("the coordinator is back", async || committed.end(&mut client, false).await.ok()).await;
     limit_messages(&address, 1).await;
