@@ -32,14 +32,7 @@ fn access_mode_changes_from_open_to_observed_to_closed_and_back() {
     let admin = file("admin.key");
     run(&format!("access key create admin --role admin --on * --file {admin}")).ok();
     assert_eq!(fs::metadata(&admin).unwrap().permissions().mode() & 0o777, 0o600);
-    run(&format!("access key create other --file {admin}")).fails(1, &["--file", "exists", "another name"]);
-    assert_eq!(run("access key ls").ok().text().lines().count(), 2, "no key without its file");
-    let granted = run("access grant key:spare reader --on *").ok();
-    assert!(granted.err.contains("no key spare yet"), "{}", granted.err);
-    run("access revoke key:spare").ok();
-    (0..2).for_each(|_| _ = run("access key create spare").ok());
-    run("access key revoke spare 00000000").fails(1, &["spare has these keys: "]);
-    assert_eq!(run("access key revoke spare").ok().text(), "2 keys of spare revoked\n");
+    keys_are_listed_and_revoked(&cluster, &admin);
 
     // In observed mode every request is served, and those that would be denied are listed.
     run("access mode observed").ok();
@@ -54,22 +47,7 @@ fn access_mode_changes_from_open_to_observed_to_closed_and_back() {
     }
     assert!(closed.elapsed() < Duration::from_secs(10), "{:?}", closed.elapsed());
     let writer = file("writer.key");
-    by("admin.key", &format!("access key create writer --role publisher --on pay.* --file {writer}")).ok();
-    by("writer.key", "pub pay.in 1").ok();
-    for topic in ["orders", "nowhere"] {
-        by("writer.key", &format!("pub {topic} 1")).fails(1, &["key:writer lacks", topic, "access grant key:writer"]);
-    }
-    assert_eq!(by("writer.key", "topic ls").ok().text().lines().count(), 2);
-    // The reader can see the topic, so its publish stream opens. The refusal comes from the check of each batch.
-    let reader = file("reader.key");
-    by("admin.key", &format!("access key create reader --role reader --on pay.* --file {reader}")).ok();
-    by("reader.key", "pub pay.in 1").fails(1, &["key:reader lacks topics.publish on \"pay.in\""]);
-    // After the refusal, `pub` must stop instead of consuming its endless input.
-    let endless = format!("yes | timeout 30 quorate --key-file {reader} pub pay.in");
-    typed(&cluster, directory.path(), &endless).fails(1, &["PERMISSION_DENIED"]);
-    assert!(by("writer.key", "access whoami").ok().text().contains("key:writer"));
-    by("admin.key", "access test key:writer topics.publish pay.in").ok();
-    by("admin.key", "access test key:writer topics.read pay.in").fails(1, &["key:writer lacks topics.read on pay.in"]);
+    roles_limit_their_keys(&cluster, &directory, &writer);
 
     // A key file in UTF-16 with CRLF works, also from a context.
     let key = fs::read_to_string(&writer).unwrap().replace('\n', "\r\n");
@@ -99,6 +77,47 @@ fn access_mode_changes_from_open_to_observed_to_closed_and_back() {
     for node in &cluster.nodes {
         assert!(!fs::read_to_string(&node.log).unwrap().contains(secret), "in the log of node {}", node.id);
     }
+}
+
+/// Checks the commands for keys, while `admin`, the file of the only key, exists.
+fn keys_are_listed_and_revoked(cluster: &Cluster, admin: &str) {
+    let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
+
+    run(&format!("access key create other --file {admin}")).fails(1, &["--file", "exists", "another name"]);
+    assert_eq!(run("access key ls").ok().text().lines().count(), 2, "no key without its file");
+    let granted = run("access grant key:spare reader --on *").ok();
+    assert!(granted.err.contains("no key spare yet"), "{}", granted.err);
+    run("access revoke key:spare").ok();
+    (0..2).for_each(|_| _ = run("access key create spare").ok());
+    run("access key revoke spare 00000000").fails(1, &["spare has these keys: "]);
+    assert_eq!(run("access key revoke spare").ok().text(), "2 keys of spare revoked\n");
+}
+
+/// Creates a publisher's key in the file `writer`, and a reader's key. Checks that each may do only what its role
+/// allows.
+fn roles_limit_their_keys(cluster: &Cluster, directory: &tempfile::TempDir, writer: &str) {
+    let file = |name: &str| directory.path().join(name).display().to_string();
+    let by = |key: &str, line: &str| -> CommandOutput {
+        let key = file(key);
+        cluster.run(&[&["--key-file", &key][..], &line.split(' ').collect::<Vec<_>>()].concat())
+    };
+
+    by("admin.key", &format!("access key create writer --role publisher --on pay.* --file {writer}")).ok();
+    by("writer.key", "pub pay.in 1").ok();
+    for topic in ["orders", "nowhere"] {
+        by("writer.key", &format!("pub {topic} 1")).fails(1, &["key:writer lacks", topic, "access grant key:writer"]);
+    }
+    assert_eq!(by("writer.key", "topic ls").ok().text().lines().count(), 2);
+    // The reader can see the topic, so its publish stream opens. The refusal comes from the check of each batch.
+    let reader = file("reader.key");
+    by("admin.key", &format!("access key create reader --role reader --on pay.* --file {reader}")).ok();
+    by("reader.key", "pub pay.in 1").fails(1, &["key:reader lacks topics.publish on \"pay.in\""]);
+    // After the refusal, `pub` must stop instead of consuming its endless input.
+    let endless = format!("yes | timeout 30 quorate --key-file {reader} pub pay.in");
+    typed(cluster, directory.path(), &endless).fails(1, &["PERMISSION_DENIED"]);
+    assert!(by("writer.key", "access whoami").ok().text().contains("key:writer"));
+    by("admin.key", "access test key:writer topics.publish pay.in").ok();
+    by("admin.key", "access test key:writer topics.read pay.in").fails(1, &["key:writer lacks topics.read on pay.in"]);
 }
 
 /// Checks that each change is audited once, even if the node that writes the audit log is killed.
@@ -162,22 +181,7 @@ fn a_node_joins_an_access_controlled_cluster_with_an_invitation() {
     run("access ca").fails(1, &["access mode observed"]);
     run("node invite").fails(1, &["without an invitation"]);
 
-    // Messages flow while nodes change over to TLS.
-    let publishing = ["--key-file", &admin, "bench", "pub", "--rate", "500", "--duration", "6s", "-o", "json"];
-    let publisher = cluster.user().command(&publishing).spawn().unwrap();
-    run("access mode observed").ok();
-    let certificate =
-        eventually("the cluster has an authority", || Some(run("access ca")).filter(|it| it.code == Some(0)));
-    fs::write(file("ca.pem"), certificate.out).unwrap();
-    let over_tls = format!("--server {} --ca-file {} topic ls", cluster.node(1).client, file("ca.pem"));
-    eventually("clients connect with TLS", || (run(&over_tls).code == Some(0)).then_some(()));
-    eventually("all nodes have certificates", || {
-        let result = run("access mode closed").ok();
-        (!result.err.contains("peer listeners")).then_some(())
-    });
-    run("pub orders 1").ok();
-    let published = finish(publisher, &publishing).ok().object();
-    assert_eq!((&published["failed"], &published["unknown"]), (&0.into(), &0.into()), "{published}");
+    nodes_change_over_to_tls_under_load(&cluster, &directory, &admin);
 
     let configuration = fs::read_to_string(&cluster.node(1).config).unwrap();
     let peer = configuration.split("peer = \"").nth(1).and_then(|rest| rest.split('"').next()).unwrap();
@@ -209,7 +213,39 @@ fn a_node_joins_an_access_controlled_cluster_with_an_invitation() {
     run("pub orders 2").ok();
     assert_eq!(run("read orders --exit -o raw").ok().text().lines().count(), 2);
 
-    // Rotate the CA. Nodes, and clients that trust the old CA, keep working until the rotation is finished.
+    authority_is_rotated(&cluster, &directory, &admin);
+    again.stop();
+}
+
+/// Closes the cluster, and saves its CA as `ca.pem`. No publish fails while the nodes change over to TLS.
+fn nodes_change_over_to_tls_under_load(cluster: &Cluster, directory: &tempfile::TempDir, admin: &str) {
+    let file = |name: &str| directory.path().join(name).display().to_string();
+    let run = |line: &str| cluster.run(&[&["--key-file", admin][..], &line.split(' ').collect::<Vec<_>>()].concat());
+
+    let publishing = ["--key-file", admin, "bench", "pub", "--rate", "500", "--duration", "6s", "-o", "json"];
+    let publisher = cluster.user().command(&publishing).spawn().unwrap();
+    run("access mode observed").ok();
+    let certificate =
+        eventually("the cluster has an authority", || Some(run("access ca")).filter(|it| it.code == Some(0)));
+    fs::write(file("ca.pem"), certificate.out).unwrap();
+    let over_tls = format!("--server {} --ca-file {} topic ls", cluster.node(1).client, file("ca.pem"));
+    eventually("clients connect with TLS", || (run(&over_tls).code == Some(0)).then_some(()));
+    eventually("all nodes have certificates", || {
+        let result = run("access mode closed").ok();
+        (!result.err.contains("peer listeners")).then_some(())
+    });
+    run("pub orders 1").ok();
+    let published = finish(publisher, &publishing).ok().object();
+    assert_eq!((&published["failed"], &published["unknown"]), (&0.into(), &0.into()), "{published}");
+}
+
+/// Rotate the CA. Nodes, and clients that trust the old CA, keep working until the rotation is finished.
+fn authority_is_rotated(cluster: &Cluster, directory: &tempfile::TempDir, admin: &str) {
+    let file = |name: &str| directory.path().join(name).display().to_string();
+    let run = |line: &str| cluster.run(&[&["--key-file", admin][..], &line.split(' ').collect::<Vec<_>>()].concat());
+    let nodes = || run("node ls -o json").ok().objects().iter().filter(|node| node["state"] == "up").count();
+    let over_tls = format!("--server {} --ca-file {} topic ls", cluster.node(1).client, file("ca.pem"));
+
     run("access ca rotate --finish").fails(1, &["AUTHORITY_NOT_READY", "quorate access ca rotate"]);
     let both = run("access ca rotate").ok().out;
     assert_eq!(String::from_utf8_lossy(&both).matches("BEGIN CERTIFICATE").count(), 2);
@@ -230,7 +266,6 @@ fn a_node_joins_an_access_controlled_cluster_with_an_invitation() {
     run("dev restart all").ok();
     eventually("all are back with new certificates", || (run("node ls").code == Some(0) && nodes() == 4).then_some(()));
     run("pub orders 3").ok();
-    again.stop();
 }
 
 /// `dev --secure` sets the access mode to closed. The user's commands keep working, because the context that it writes

@@ -76,14 +76,7 @@ fn bench_message_counts_match_the_contents_of_the_topic() {
     let left = cluster.run(&["subscription", "ls", "-o", "json"]).ok().objects();
     assert!(left.is_empty(), "{left:?}");
 
-    // Single calls publish as many messages as they report.
-    let calls = ["bench", "calls", "--topic", &topic, "--in-flight", "8", "--duration", "300ms", "--warm-up", "0s"];
-    let before = read(&cluster, &topic).len() as u64;
-    let ran = cluster.run(&[&calls[..], &["-o", "json"]].concat()).ok();
-    assert_eq!(ran.err.contains("development build"), cfg!(debug_assertions), "{}", ran.err);
-    assert_eq!(ran.object()["messages"], read(&cluster, &topic).len() as u64 - before);
-    let row = cluster.run(&[&calls[..], &["--pull", "-o", "json"]].concat()).ok().object();
-    assert!(row["messages"].as_u64() > Some(0) && row["errors"] == Value::Array(Vec::new()), "{row}");
+    calls_report_their_messages(&cluster, &topic);
 
     // A temporary topic is deleted afterwards.
     let row = cluster.run(&["bench", "sub", "--messages", "300", "--size", "10", "-o", "json"]).ok().object();
@@ -91,6 +84,17 @@ fn bench_message_counts_match_the_contents_of_the_topic() {
     let topics = cluster.run(&["topic", "ls", "-o", "json"]).ok().objects();
     assert_eq!(topics.len(), 1, "{topics:?}");
     assert_eq!(topics[0]["name"], topic);
+}
+
+/// Checks that `bench calls` publishes as many messages as it reports, and that it can pull them.
+fn calls_report_their_messages(cluster: &Cluster, topic: &str) {
+    let calls = ["bench", "calls", "--topic", topic, "--in-flight", "8", "--duration", "300ms", "--warm-up", "0s"];
+    let before = read(cluster, topic).len() as u64;
+    let ran = cluster.run(&[&calls[..], &["-o", "json"]].concat()).ok();
+    assert_eq!(ran.err.contains("development build"), cfg!(debug_assertions), "{}", ran.err);
+    assert_eq!(ran.object()["messages"], read(cluster, topic).len() as u64 - before);
+    let row = cluster.run(&[&calls[..], &["--pull", "-o", "json"]].concat()).ok().object();
+    assert!(row["messages"].as_u64() > Some(0) && row["errors"] == Value::Array(Vec::new()), "{row}");
 }
 
 fn published(row: &Value) -> u64 {

@@ -70,7 +70,8 @@ fn begin_upload(cluster: &Cluster, node: u64, topic: &str) -> TcpStream {
 #[test]
 fn blobs_are_uploaded_and_downloaded_and_invalid_requests_are_refused() {
     let cluster = Cluster::start(1);
-    let (home, address) = (cluster.user().home(), &cluster.node(1).client);
+    let home = cluster.user().home();
+    let address = &cluster.node(1).client;
     let commands = r#"head -c 20000000 /dev/urandom > cat.mov
 quorate topic create videos --partitions 1
 quorate subscription create encoder --topic videos
@@ -99,6 +100,29 @@ curl -sf "NODE/v1/messages/$id/blob?subscription=encoder" | cmp - cat.mov"#;
     assert!(part.contains(" 206 ") && part.contains("bytes 7-9/10") && part.ends_with("789"), "{part}");
     assert!([&beyond, &at_end].iter().all(|it| it.contains(" 416 ") && it.contains("bytes */10")), "{beyond}{at_end}");
 
+    invalid_requests_are_refused(&cluster, &id, &small);
+
+    // An abandoned upload leaves nothing in the store.
+    drop(begin_upload(&cluster, 1, "videos"));
+    eventually("only the finished blobs remain", || (stored_bytes(&cluster) == 20_000_010).then_some(()));
+
+    damaged_blob_is_refused_and_uploaded_again(&cluster);
+
+    cluster.line("access quota set videos --storage 60MB").ok();
+    let other = random_file(&cluster, "other", LARGE);
+    eventually("blobs count as stored", || {
+        let quota = cluster.line("access quota ls -o json").ok().text();
+        quota.contains("5565").then_some(())
+    });
+    cluster.line(&format!("pub videos --blob {other} --timeout 1s")).fails(1, &["the blob has 17825797"]);
+    eventually("no connection is open", || (cluster.metric("quorate_open_connections") == 0).then_some(()));
+}
+
+/// `id` is a message with a blob of ten bytes, and `small` is the path of a file to upload.
+fn invalid_requests_are_refused(cluster: &Cluster, id: &str, small: &str) {
+    let home = cluster.user().home();
+    let address = &cluster.node(1).client;
+
     cluster.line("pub videos text").ok();
     let plain = id_of(&cluster.line("read videos --last 1 --exit -o json").ok().object());
     cluster.line(&format!("blob get {plain}")).fails(1, &["has no blob"]);
@@ -109,41 +133,33 @@ curl -sf "NODE/v1/messages/$id/blob?subscription=encoder" | cmp - cat.mov"#;
     cluster.line(&format!("pub videos --partition 9 --blob {small}")).fails(1, &["PARTITION_NOT_FOUND"]);
     cluster.line(&format!("pub videos a b --blob {small}")).fails(2, &["one message"]);
     let put = |query: &str, more: &[&str]| {
-        let answer = curl(address, &format!("topics/videos/blobs{query}"), &[&["-T", small.as_str()], more].concat());
+        let answer = curl(address, &format!("topics/videos/blobs{query}"), &[&["-T", small], more].concat());
         answer["error"]["message"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned()
     };
     assert!(put(&format!("?sha256={}", "0".repeat(64)), &[]).contains("that of the blob"));
     assert!(put("?sha256=7", &[]).contains("64 hexadecimal digits"));
     assert!(put("", &["-H", "content-encoding: gzip"]).contains("isn't compressed"));
     assert!(put("", &["-H", "content-length: 99999999999999"]).contains("blobs.max_bytes"));
+}
 
-    // An abandoned upload leaves nothing in the store.
-    drop(begin_upload(&cluster, 1, "videos"));
-    eventually("only the finished blobs remain", || (stored_bytes(&cluster) == 20_000_010).then_some(()));
+/// Changes a byte in the store. Downloads of the blob then fail, and publishing the file again stores a new copy.
+fn damaged_blob_is_refused_and_uploaded_again(cluster: &Cluster) {
+    let home = cluster.user().home();
+    let address = &cluster.node(1).client;
 
-    // A changed byte is an error, and publishing the file again stores it again.
-    let large = random_file(&cluster, "large", LARGE);
-    let id = id_of(&publish(&cluster, "videos", &large));
+    let large = random_file(cluster, "large", LARGE);
+    let id = id_of(&publish(cluster, "videos", &large));
     let is_last_part = |file: &PathBuf| file.metadata().unwrap().len() == (1 << 20) + 5;
-    let part = files(&store(&cluster)).into_iter().find(is_last_part).unwrap();
+    let part = files(&store(cluster)).into_iter().find(is_last_part).unwrap();
     let mut content = fs::read(&part).unwrap();
     content[99] ^= 1;
     fs::write(&part, content).unwrap();
     cluster.line(&format!("blob get {id} --to {}", home.join("damaged").display())).fails(1, &["BLOB_DAMAGED"]);
     assert!(!files(home).iter().any(|file| file.ends_with("damaged") || file.to_string_lossy().contains(".quorate-")));
-    typed(&cluster, home, &format!("curl -sSf {address}/v1/messages/{id}/blob > /dev/null || exit 9")).fails(9, &[]);
-    let again = publish(&cluster, "videos", &large);
+    typed(cluster, home, &format!("curl -sSf {address}/v1/messages/{id}/blob > /dev/null || exit 9")).fails(9, &[]);
+    let again = publish(cluster, "videos", &large);
     assert_eq!(again["uploaded"], true);
     assert_has_content(cluster.line(&format!("blob get {}", id_of(&again))), &large);
-
-    cluster.line("access quota set videos --storage 60MB").ok();
-    let other = random_file(&cluster, "other", LARGE);
-    eventually("blobs count as stored", || {
-        let quota = cluster.line("access quota ls -o json").ok().text();
-        quota.contains("5565").then_some(())
-    });
-    cluster.line(&format!("pub videos --blob {other} --timeout 1s")).fails(1, &["the blob has 17825797"]);
-    eventually("no connection is open", || (cluster.metric("quorate_open_connections") == 0).then_some(()));
 }
 
 #[test]

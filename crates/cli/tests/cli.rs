@@ -266,6 +266,16 @@ fn topics_are_created_changed_listed_and_deleted() {
     let bounds = retention(&["--retention-bytes", "forever", "--retention", "forever"]);
     assert_eq!(bounds, json!({ "messages": 1000 }), "one bound can be lifted alone");
 
+    create_if_missing_keeps_an_existing_topic(&cluster);
+    let names: Vec<_> = cluster.run(&["topic", "ls", "-o", "json"]).ok().objects();
+    let names: Vec<_> = names.iter().map(|topic| topic["name"].as_str().unwrap()).collect();
+    assert_eq!(names, ["coffee", "tea"]);
+    cluster.run(&["topic", "delete", "coffee"]).ok();
+    cluster.run(&["topic", "get", "coffee"]).fails(1, &["TOPIC_NOT_FOUND"]);
+}
+
+/// Creates the topic `coffee` with `--if-missing`, several times.
+fn create_if_missing_keeps_an_existing_topic(cluster: &Cluster) {
     let if_missing = ["topic", "create", "coffee", "--partitions", "3", "--if-missing"];
     assert!(cluster.run(&if_missing).ok().text().starts_with("topic coffee created: 3 partitions"));
     let again = ["topic", "create", "coffee", "--if-missing"];
@@ -276,11 +286,6 @@ fn topics_are_created_changed_listed_and_deleted() {
         assert!(warning.contains(&format!("warning: topic coffee exists already, and {difference}")), "{warning}");
     }
     assert_eq!(cluster.run(&[&again[..], &["-o", "json"]].concat()).ok().object()["partitions"], 3);
-    let names: Vec<_> = cluster.run(&["topic", "ls", "-o", "json"]).ok().objects();
-    let names: Vec<_> = names.iter().map(|topic| topic["name"].as_str().unwrap()).collect();
-    assert_eq!(names, ["coffee", "tea"]);
-    cluster.run(&["topic", "delete", "coffee"]).ok();
-    cluster.run(&["topic", "get", "coffee"]).fails(1, &["TOPIC_NOT_FOUND"]);
 }
 
 #[test]
@@ -289,30 +294,7 @@ fn subscriptions_are_created_changed_listed_and_deleted() {
     for topic in ["tea", "coffee", "dregs"] {
         cluster.run(&["topic", "create", topic]).ok();
     }
-    let create = [
-        "subscription",
-        "create",
-        "waiters",
-        "--topic",
-        "tea",
-        "--ack-deadline",
-        "1m",
-        "--retry",
-        "linear:1s+2s..1m",
-        "--dead-letter-topic",
-        "dregs",
-        "--ordered",
-        "--label",
-        "team=floor",
-        "-o",
-        "json",
-    ];
-    let created = cluster.run(&create).ok().object();
-    assert_eq!((created["topic"].as_str(), created["ack_deadline"].as_str()), (Some("tea"), Some("1m")));
-    assert_eq!((created["retry"].as_str(), created["ordered"].as_bool()), (Some("linear:1s+2s..1m"), Some(true)));
-    assert_eq!((created["dead_letter_topic"].as_str(), created["max_attempts"].as_u64()), (Some("dregs"), Some(5)));
-    assert_eq!(created["labels"]["team"], "floor");
-    cluster.run(&create).fails(1, &["SUBSCRIPTION_EXISTS"]);
+    let created = create_waiters(&cluster);
 
     // Settings that aren't given keep their values, also within the dead-letter policy.
     let etag = created["etag"].as_str().unwrap();
@@ -349,7 +331,46 @@ fn subscriptions_are_created_changed_listed_and_deleted() {
         "{shown}"
     );
 
-    // Test a filter, then set it.
+    filter_is_tested_set_and_removed(&cluster);
+
+    cluster.run(&["subscription", "delete", "waiters"]).ok();
+    cluster.run(&["subscription", "delete", "waiters"]).fails(1, &["SUBSCRIPTION_NOT_FOUND"]);
+    cluster.run(&["topic", "delete", "coffee"]).ok();
+    assert_eq!(names(&[]).len(), 0, "a subscription ends with its topic");
+}
+
+/// Creates the subscription `waiters`, checks its settings, and returns them.
+fn create_waiters(cluster: &Cluster) -> serde_json::Value {
+    let create = [
+        "subscription",
+        "create",
+        "waiters",
+        "--topic",
+        "tea",
+        "--ack-deadline",
+        "1m",
+        "--retry",
+        "linear:1s+2s..1m",
+        "--dead-letter-topic",
+        "dregs",
+        "--ordered",
+        "--label",
+        "team=floor",
+        "-o",
+        "json",
+    ];
+    let created = cluster.run(&create).ok().object();
+    assert_eq!((created["topic"].as_str(), created["ack_deadline"].as_str()), (Some("tea"), Some("1m")));
+    assert_eq!((created["retry"].as_str(), created["ordered"].as_bool()), (Some("linear:1s+2s..1m"), Some(true)));
+    assert_eq!((created["dead_letter_topic"].as_str(), created["max_attempts"].as_u64()), (Some("dregs"), Some(5)));
+    assert_eq!(created["labels"]["team"], "floor");
+    cluster.run(&create).fails(1, &["SUBSCRIPTION_EXISTS"]);
+    created
+}
+
+fn filter_is_tested_set_and_removed(cluster: &Cluster) {
+    let change = |flags: &[&str]| cluster.run(&[&["subscription", "update", "waiters", "-o", "json"], flags].concat());
+
     let unfiltered = change(&["--ack-deadline", "2m"]).ok().object();
     assert_eq!(unfiltered["ack_deadline"], "2m");
     assert!(unfiltered["filter"].is_null());
@@ -370,11 +391,6 @@ fn subscriptions_are_created_changed_listed_and_deleted() {
     assert!(cluster.run(&["subscription", "get", "waiters"]).ok().text().contains(green));
     change(&["--filter", "kind == 'green'"]).fails(1, &["INVALID_FILTER", "line 1, column 1", "kind"]);
     assert!(change(&["--no-filter"]).ok().object()["filter"].is_null());
-
-    cluster.run(&["subscription", "delete", "waiters"]).ok();
-    cluster.run(&["subscription", "delete", "waiters"]).fails(1, &["SUBSCRIPTION_NOT_FOUND"]);
-    cluster.run(&["topic", "delete", "coffee"]).ok();
-    assert_eq!(names(&[]).len(), 0, "a subscription ends with its topic");
 }
 
 #[test]

@@ -113,21 +113,7 @@ fn a_closed_cluster_shows_each_caller_what_it_may_see() {
     browser.press("Sign in");
     browser.wait_for("Signed in as key:admin");
 
-    browser.submit("Create key", &[("name", "shop")], "Create");
-    browser.wait_for("Copy the secret now");
-    let secret = browser.evaluate("document.querySelector('.secret').textContent");
-    browser.press("Close");
-    browser.wait_for_column(1, &["admin", "shop"]);
-    browser.visit("access/grants");
-    browser.submit("Grant a role", &[("caller", "key:shop"), ("role", "owner"), ("pattern", "shop.*")], "Grant");
-    browser.wait_for_column(2, &["admin", "owner"]);
-    browser.visit("access/quotas");
-    browser.submit("Set a quota", &[("scope", "shop.*"), ("topics", "5")], "Save");
-    browser.wait_for("1 of 5");
-    browser.visit("access/refusals");
-    browser.wait_for("unknown key");
-    browser.visit("audit?q=key:shop");
-    browser.wait_for("access.grant");
+    let secret = set_up_the_shop_key(&browser);
 
     browser.press("Menu");
     browser.press("Sign out");
@@ -157,6 +143,26 @@ fn a_closed_cluster_shows_each_caller_what_it_may_see() {
     cluster.line("access key revoke shop").ok();
     browser.wait_for("Sign in to Quorate");
     browser.assert_intact();
+}
+
+/// As the administrator, creates the key `shop` with a grant and a quota. Returns the key's secret.
+fn set_up_the_shop_key(browser: &Browser) -> Value {
+    browser.submit("Create key", &[("name", "shop")], "Create");
+    browser.wait_for("Copy the secret now");
+    let secret = browser.evaluate("document.querySelector('.secret').textContent");
+    browser.press("Close");
+    browser.wait_for_column(1, &["admin", "shop"]);
+    browser.visit("access/grants");
+    browser.submit("Grant a role", &[("caller", "key:shop"), ("role", "owner"), ("pattern", "shop.*")], "Grant");
+    browser.wait_for_column(2, &["admin", "owner"]);
+    browser.visit("access/quotas");
+    browser.submit("Set a quota", &[("scope", "shop.*"), ("topics", "5")], "Save");
+    browser.wait_for("1 of 5");
+    browser.visit("access/refusals");
+    browser.wait_for("unknown key");
+    browser.visit("audit?q=key:shop");
+    browser.wait_for("access.grant");
+    secret
 }
 
 #[test]

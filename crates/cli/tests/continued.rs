@@ -57,13 +57,7 @@ fn the_workload_continues_on_a_backup_a_mirror_and_a_salvaged_cluster() {
     site.set_up(&history);
 
     let [of_backup, of_mirror, of_salvage] = site.while_running(&history, seed, || {
-        let context =
-            format!("context set source {} --key-file {}", source.0.servers().join(","), source.file("admin"));
-        mirror.0.line(&context).ok();
-        let run = format!("--key-file {} mirror run --from source --sync-every 1s", mirror.file("admin"));
-        // Leave out team b: its topic `b.open` would never be synced, because its transaction stays open.
-        let run = format!("{run} --topic a.*");
-        let _running = mirror.0.background(&run, "mirror.log");
+        let _running = start_mirror(&source, &mirror);
         let create = || drop(site.admin(&format!("backup create {backup} --with-access")));
         create();
         let of_backup = under_load(&history, create);
@@ -81,10 +75,7 @@ fn the_workload_continues_on_a_backup_a_mirror_and_a_salvaged_cluster() {
         });
         [of_backup, of_mirror, of_salvage]
     });
-    let data = source.0.nodes.iter().map(|node| format!(" --from {}", source.0.data_dir(node.id).display()));
-    let key_file = source.0.data_dir(1).parent().unwrap().with_file_name("master.key");
-    let from = format!("{} --from-key-file {}", data.collect::<String>(), key_file.display());
-    source.0.line(&format!("backup salvage {salvage} --with-access{from}")).ok();
+    salvage_data_directories(&source, &salvage);
     source.0.line(&format!("backup verify {backup}")).ok();
     // Salvage leaves out blobs. The new cluster takes them from the old one's store.
     let blobs = [("store", crate::blobs::store(&source.0)), ("key_file", source.0.user().home().join("blobs.key"))];
@@ -103,4 +94,22 @@ fn the_workload_continues_on_a_backup_a_mirror_and_a_salvaged_cluster() {
         site.while_running(&history, seed + number, || history.wait_for_steps());
         site.check(&history);
     }
+}
+
+/// Starts to mirror the topics of team a.
+fn start_mirror(source: &Teams, mirror: &Teams) -> crate::support::Running {
+    let context = format!("context set source {} --key-file {}", source.0.servers().join(","), source.file("admin"));
+    mirror.0.line(&context).ok();
+    let run = format!("--key-file {} mirror run --from source --sync-every 1s", mirror.file("admin"));
+    // Leave out team b: its topic `b.open` would never be synced, because its transaction stays open.
+    let run = format!("{run} --topic a.*");
+    mirror.0.background(&run, "mirror.log")
+}
+
+/// Makes a backup from the directories of the killed nodes. `salvage` is its location, with the option for its key.
+fn salvage_data_directories(source: &Teams, salvage: &str) {
+    let data = source.0.nodes.iter().map(|node| format!(" --from {}", source.0.data_dir(node.id).display()));
+    let key_file = source.0.data_dir(1).parent().unwrap().with_file_name("master.key");
+    let from = format!("{} --from-key-file {}", data.collect::<String>(), key_file.display());
+    source.0.line(&format!("backup salvage {salvage} --with-access{from}")).ok();
 }

@@ -139,9 +139,15 @@ fn acknowledged_messages_are_not_redelivered_while_leaders_and_subscribers_die()
     // Allow late redeliveries to arrive.
     std::thread::sleep(Duration::from_secs(3));
     stop.cancel();
+    verify_subscriptions(&cluster, &runtime, &own, &seen);
+}
+
+/// Waits for a healthy cluster, and compares each subscription's counters and dead letters with what its subscribers
+/// saw.
+fn verify_subscriptions(cluster: &Cluster, runtime: &Runtime, own: &Client, seen: &[(&str, Shared)]) {
     eventually("the cluster is whole again", || cluster.run(&["cluster", "health"]).code.filter(|code| *code == 0));
-    let dead = runtime.block_on(read_dead_letters(&own)).unwrap();
-    for (subscription, seen) in &seen {
+    let dead = runtime.block_on(read_dead_letters(own)).unwrap();
+    for (subscription, seen) in seen {
         verify(subscription, &seen.lock(), &dead.of(subscription));
         let numbers = runtime.block_on(own.subscriptions().get(*subscription)).unwrap().numbers();
         let acknowledged = numbers.acknowledged_total;

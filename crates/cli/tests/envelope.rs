@@ -55,9 +55,10 @@ fn keyring_commands_never_overwrite_or_lose_a_key() {
 
 #[test]
 fn sealed_messages_are_stored_encrypted_and_those_that_fail_to_open_are_reported_and_dead_lettered() {
-    let (cluster, directory) = (Cluster::start_with(1, &["--secure"]), tempfile::tempdir().unwrap());
-    let (run, output) =
-        (|it: &str| typed(&cluster, directory.path(), it), |it: &str| shell(&cluster, directory.path(), it));
+    let cluster = Cluster::start_with(1, &["--secure"]);
+    let directory = tempfile::tempdir().unwrap();
+    let run = |it: &str| typed(&cluster, directory.path(), it);
+    let output = |it: &str| shell(&cluster, directory.path(), it);
 
     output(
         "quorate topic create t --partitions 1; quorate topic create dead
@@ -96,6 +97,20 @@ quorate keyring rotate w.json --activate; quorate pub t confidential-two --seal 
         assert_eq!(row["publisher_id"], stored["publisher_id"], "{row}");
     }
 
+    rejected_messages_are_redriven(&cluster, directory.path());
+
+    // Without a dead-letter topic, the rejected messages are redelivered forever. `sub --exit` must end all the same.
+    output("quorate subscription create loop --topic t --from earliest --retry fixed:10ms");
+    run("quorate sub loop --exit --keyring r.json").fails(3, &["couldn't be opened"]);
+
+    copies_stay_sealed(&cluster, directory.path());
+}
+
+/// Checks that the four rejected messages are dead letters, and that one opens once the reader has its key.
+fn rejected_messages_are_redriven(cluster: &Cluster, directory: &Path) {
+    let run = |it: &str| typed(cluster, directory, it);
+    let output = |it: &str| shell(cluster, directory, it);
+
     eventually("four dead letters", || (output("quorate read dead --exit -o json").lines().count() == 4).then_some(()));
     assert!(output("quorate read dead --exit -o json").contains("ENVELOPE_KEY_MISSING"));
     run("quorate read dead --exit --keyring w.json").fails(3, &["sealed for topic t, not dead"]);
@@ -103,10 +118,12 @@ quorate keyring rotate w.json --activate; quorate pub t confidential-two --seal 
     assert_eq!(letters.text(), "confidential-two\n");
     output("quorate keyring import r.json w.json; quorate dlq redrive dead");
     assert_eq!(run("quorate sub s --count 4 --keyring r.json -o raw").fails(3, &[]).text(), "confidential-two\n");
+}
 
-    // Without a dead-letter topic, the rejected messages are redelivered forever. `sub --exit` must end all the same.
-    output("quorate subscription create loop --topic t --from earliest --retry fixed:10ms");
-    run("quorate sub loop --exit --keyring r.json").fails(3, &["couldn't be opened"]);
+/// Checks that a restored message can be opened, and that neither the backup nor the node has any plaintext.
+fn copies_stay_sealed(cluster: &Cluster, directory: &Path) {
+    let run = |it: &str| typed(cluster, directory, it);
+    let output = |it: &str| shell(cluster, directory, it);
 
     output("quorate backup create backup; quorate restore backup --topic t --as copy");
     assert_eq!(

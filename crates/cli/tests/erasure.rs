@@ -62,22 +62,7 @@ fn no_file_holds_a_message_that_was_deleted_in_any_way() {
     // The erasure after the first round flushes its entries to RocksDB's tables and blob files. The second round's
     // entries are only in the journal and in RocksDB's write-ahead log.
     for round in 0..2 {
-        runtime.block_on(async {
-            let log = client.publisher("log").build().await.unwrap();
-            let streams = client.streams("accounts");
-            let store = client.store("s");
-            for bytes in [64, 2_000, 300_000] {
-                let pair = [Message::new(marked(&mut deleted, bytes)), Message::new(marked(&mut kept, bytes))];
-                ids.push(log.publish_all(pair).await.remove(0).unwrap().message_id.to_string());
-                for topic in ["purged", "dropped"] {
-                    let publisher = client.publisher(topic).build().await.unwrap();
-                    publisher.publish(Message::new(marked(&mut deleted, bytes))).await.unwrap();
-                }
-                streams.append("ada", Expected::Any, [Message::new(marked(&mut deleted, bytes))]).await.unwrap();
-                streams.append("bob", Expected::Any, [Message::new(marked(&mut kept, bytes))]).await.unwrap();
-                store.put("ada", marked(&mut deleted, bytes)).await.unwrap();
-            }
-        });
+        runtime.block_on(publish_round(&client, &mut deleted, &mut kept, &mut ids));
         if round == 0 {
             cluster.line("cluster erase --wait").ok();
         }
@@ -110,4 +95,28 @@ fn no_file_holds_a_message_that_was_deleted_in_any_way() {
     assert_eq!(cluster.line("read log --exit -o json").ok().objects().len(), 6);
     assert_eq!(runtime.block_on(client.streams("accounts").read("bob", Version::NONE)).unwrap().0.len(), 6);
     cluster.line("cluster verify").ok();
+}
+
+/// Publishes messages of three sizes to each topic. Collects the marks of the messages that the test will delete and of
+/// those that it will keep, and the ids of the messages to delete from the topic `log`.
+async fn publish_round(
+    client: &quorate_client::Client,
+    deleted: &mut HashSet<Mark>,
+    kept: &mut HashSet<Mark>,
+    ids: &mut Vec<String>,
+) {
+    let log = client.publisher("log").build().await.unwrap();
+    let streams = client.streams("accounts");
+    let store = client.store("s");
+    for bytes in [64, 2_000, 300_000] {
+        let pair = [Message::new(marked(deleted, bytes)), Message::new(marked(kept, bytes))];
+        ids.push(log.publish_all(pair).await.remove(0).unwrap().message_id.to_string());
+        for topic in ["purged", "dropped"] {
+            let publisher = client.publisher(topic).build().await.unwrap();
+            publisher.publish(Message::new(marked(deleted, bytes))).await.unwrap();
+        }
+        streams.append("ada", Expected::Any, [Message::new(marked(deleted, bytes))]).await.unwrap();
+        streams.append("bob", Expected::Any, [Message::new(marked(kept, bytes))]).await.unwrap();
+        store.put("ada", marked(deleted, bytes)).await.unwrap();
+    }
 }

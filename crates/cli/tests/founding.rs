@@ -85,12 +85,7 @@ fn access_control_can_be_enforced_from_a_clusters_first_start() {
     assert!(!fs::read_to_string(&first.log).unwrap().contains(secret.trim()), "the key is in the log");
 
     let peer = first.address("peer");
-    let data_dir = format!("node.data_dir={}", text("stranger"));
-    let mut uninvited = vec!["server", "--join", &peer, "--set", &data_dir];
-    let any_port = any_port();
-    uninvited.extend(any_port.iter().flat_map(|setting| ["--set", setting]));
-    finish(user.command(&uninvited).spawn().unwrap(), &["server"])
-        .fails(1, &["CERTIFICATE_REQUIRED", "quorate node invite"]);
+    uninvited_node_is_refused(&user, &peer, &text("stranger"));
     let others = ["2", "3"].map(|node| {
         let invitation = format!("{}.invitation", text(node));
         run(&format!("node invite --file {invitation}")).ok();
@@ -121,6 +116,16 @@ fn access_control_can_be_enforced_from_a_clusters_first_start() {
     assert_eq!(run("read orders --exit -o raw").ok().text(), "1\n");
     assert!(!key.exists());
     first.stop();
+}
+
+/// Starts a node with the data directory `data` and no invitation, and checks that it can't join through `peer`.
+fn uninvited_node_is_refused(user: &User, peer: &str, data: &str) {
+    let data_dir = format!("node.data_dir={data}");
+    let mut uninvited = vec!["server", "--join", peer, "--set", &data_dir];
+    let any_port = any_port();
+    uninvited.extend(any_port.iter().flat_map(|setting| ["--set", setting]));
+    finish(user.command(&uninvited).spawn().unwrap(), &["server"])
+        .fails(1, &["CERTIFICATE_REQUIRED", "quorate node invite"]);
 }
 
 #[test]

@@ -56,33 +56,14 @@ fn sub_fails_if_its_acknowledgements_are_not_confirmed() {
 #[test]
 fn without_a_majority_health_checks_fail_and_commands_time_out() {
     let cluster = Cluster::start(3);
-    cluster.run(&["topic", "create", "tea", "--partitions", "3"]).ok();
-    cluster.run(&["subscription", "create", "drinkers", "--topic", "tea", "--from", "earliest"]).ok();
-    cluster.run(&["topic", "create", "dregs", "--partitions", "8"]).ok();
-    cluster.run(&["topic", "create", "shop.sagas", "--keyed", "--partitions", "1"]).ok();
-    cluster.run(&["pub", "tea", "a", "b", "c"]).ok();
-    assert_eq!(cluster.run(&["sub", "drinkers", "--exit", "-o", "raw"]).ok().text().len(), 6);
-    cluster.run(&["pub", "tea", "d"]).ok();
-    // A follower learns of a commit a moment after the publisher.
-    eventually("node 1 serves all four messages", || {
-        let local = "/v1/topics/tea:read?consistency=CONSISTENCY_LOCAL&start.last=10&stop_at_end=true";
-        (get(&cluster.node(1).client, local).matches(r#""message_id""#).count() == 4).then_some(())
-    });
+    create_topics_and_messages(&cluster);
     let metrics = cluster.node(1).metrics.clone();
     assert!(get(&metrics, "/readyz").starts_with("HTTP/1.1 200"));
     for node in ["2", "3"] {
         cluster.run(&["dev", "kill", node]).ok();
     }
 
-    // The 13 Raft groups are that of the metadata, and those of the twelve partitions.
-    eventually("the metrics show groups without a leader", || {
-        get(&metrics, "/metrics").contains(r#"quorate_raft_impaired_groups{lacks="leader"} 13"#).then_some(())
-    });
-    eventually("the node isn't ready", || get(&metrics, "/readyz").starts_with("HTTP/1.1 503").then_some(()));
-    let health = cluster.run(&["cluster", "health"]).fails(10, &["not ready"]);
-    for lacks in ["the metadata group has no ready leader", "tea"] {
-        assert!(health.text().contains(lacks), "{}", health.text());
-    }
+    health_checks_fail(&cluster, &metrics);
 
     let server = cluster.node(1).client.clone();
     let in_time = |arguments: &[&str], expected_texts: &[&str]| {
@@ -125,5 +106,34 @@ fn without_a_majority_health_checks_fail_and_commands_time_out() {
     eventually("the node listens", || TcpStream::connect(&server).ok());
     for list in [&["topic", "ls"][..], &["node", "ls"], &["partition", "ls"], &["partition", "ls", "tea"]] {
         in_time(list, &["NO_LEADER", "metadata group"]);
+    }
+}
+
+/// Creates twelve partitions. The topic `tea` gets four messages, of which its subscription acknowledges three.
+fn create_topics_and_messages(cluster: &Cluster) {
+    cluster.run(&["topic", "create", "tea", "--partitions", "3"]).ok();
+    cluster.run(&["subscription", "create", "drinkers", "--topic", "tea", "--from", "earliest"]).ok();
+    cluster.run(&["topic", "create", "dregs", "--partitions", "8"]).ok();
+    cluster.run(&["topic", "create", "shop.sagas", "--keyed", "--partitions", "1"]).ok();
+    cluster.run(&["pub", "tea", "a", "b", "c"]).ok();
+    assert_eq!(cluster.run(&["sub", "drinkers", "--exit", "-o", "raw"]).ok().text().len(), 6);
+    cluster.run(&["pub", "tea", "d"]).ok();
+    // A follower learns of a commit a moment after the publisher.
+    eventually("node 1 serves all four messages", || {
+        let local = "/v1/topics/tea:read?consistency=CONSISTENCY_LOCAL&start.last=10&stop_at_end=true";
+        (get(&cluster.node(1).client, local).matches(r#""message_id""#).count() == 4).then_some(())
+    });
+}
+
+/// `metrics` is the address of the surviving node's metrics listener.
+fn health_checks_fail(cluster: &Cluster, metrics: &str) {
+    // The 13 Raft groups are that of the metadata, and those of the twelve partitions.
+    eventually("the metrics show groups without a leader", || {
+        get(metrics, "/metrics").contains(r#"quorate_raft_impaired_groups{lacks="leader"} 13"#).then_some(())
+    });
+    eventually("the node isn't ready", || get(metrics, "/readyz").starts_with("HTTP/1.1 503").then_some(()));
+    let health = cluster.run(&["cluster", "health"]).fails(10, &["not ready"]);
+    for lacks in ["the metadata group has no ready leader", "tea"] {
+        assert!(health.text().contains(lacks), "{}", health.text());
     }
 }

@@ -19,22 +19,13 @@ fn an_encrypted_mirror_keeps_publishers_envelopes_blobs_stream_versions_and_cont
     let lead = |line: &str| source.by("a.lead", line).ok();
     let path = |name: &str| source.0.user().home().join(name).display().to_string();
 
-    // The copy's node restarts with the source's blob store.
-    let config: toml::Table = fs::read_to_string(&source.0.node(1).config).unwrap().parse().unwrap();
-    let store = format!("blobs.store={}", config["blobs"]["store"].as_str().unwrap());
-    copy.line("dev kill 1").ok();
-    let _node = copy.start_server(1, &[store.as_str()]);
-    copy.wait_healthy();
+    let _node = restart_with_the_blob_store_of(&source, &copy);
 
     let keyring = path("keyring.json");
     let video = path("video");
     let content = "0123456789\n".repeat(200_000);
     fs::write(&video, &content).unwrap();
-    admin(&format!("keyring create {keyring} --signer shop"));
-    admin("topic create a.orders --partitions 1");
-    admin("topic create a.sealed --partitions 1");
-    admin("topic create a.accounts --keyed --partitions 1");
-    admin("subscription create a.billing --topic a.orders --paused --breaker-window 10 --breaker-min-failures 3");
+    create_resources(&source, &keyring);
     lead("pub a.orders tea");
     admin("pub a.orders cake");
     let blob = lead(&format!("pub a.orders --blob {video} -o json")).object();
@@ -73,15 +64,40 @@ fn an_encrypted_mirror_keeps_publishers_envelopes_blobs_stream_versions_and_cont
 
     assert_eq!(fields("a.accounts", "ordering_key"), ["kept", "kept"]);
     for (key, deleted) in [("early", early), ("late", late)] {
-        let version = deleted["version"].as_str().unwrap();
-        assert_eq!(copy.line(&format!("stream read a.accounts {key} -o json")).ok().text(), "", "{key}");
-        assert_eq!(copy.line(&format!("stream version a.accounts {key}")).ok().text().trim(), version, "{key}");
-        copy.line(&format!("stream append a.accounts {key} again --expect none")).fails(1, &["VERSION_MISMATCH"]);
-        copy.line(&format!("stream append a.accounts {key} again --expect {version}")).ok();
+        assert_stream_is_deleted(&copy, key, &deleted);
     }
 
     let billing = copy.line("subscription get a.billing -o json").ok().object();
     assert_eq!(billing["paused"], true, "{billing}");
     assert_eq!(billing["breaker"]["window"], 10, "{billing}");
     assert_eq!(billing["breaker"], admin("subscription get a.billing -o json").object()["breaker"]);
+}
+
+/// Restarts the copy's node with the source's blob store.
+fn restart_with_the_blob_store_of(source: &Teams, copy: &Cluster) -> crate::support::Running {
+    let config: toml::Table = fs::read_to_string(&source.0.node(1).config).unwrap().parse().unwrap();
+    let store = format!("blobs.store={}", config["blobs"]["store"].as_str().unwrap());
+    copy.line("dev kill 1").ok();
+    let node = copy.start_server(1, &[store.as_str()]);
+    copy.wait_healthy();
+    node
+}
+
+fn create_resources(source: &Teams, keyring: &str) {
+    let admin = |line: &str| source.by("admin", line).ok();
+
+    admin(&format!("keyring create {keyring} --signer shop"));
+    admin("topic create a.orders --partitions 1");
+    admin("topic create a.sealed --partitions 1");
+    admin("topic create a.accounts --keyed --partitions 1");
+    admin("subscription create a.billing --topic a.orders --paused --breaker-window 10 --breaker-min-failures 3");
+}
+
+/// Checks that a stream has no events, and continues at the version that its deletion at the source has returned.
+fn assert_stream_is_deleted(copy: &Cluster, key: &str, deleted: &Value) {
+    let version = deleted["version"].as_str().unwrap();
+    assert_eq!(copy.line(&format!("stream read a.accounts {key} -o json")).ok().text(), "", "{key}");
+    assert_eq!(copy.line(&format!("stream version a.accounts {key}")).ok().text().trim(), version, "{key}");
+    copy.line(&format!("stream append a.accounts {key} again --expect none")).fails(1, &["VERSION_MISMATCH"]);
+    copy.line(&format!("stream append a.accounts {key} again --expect {version}")).ok();
 }

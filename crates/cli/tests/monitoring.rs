@@ -180,6 +180,26 @@ fn prometheus_fills_every_dashboard_panel_and_alerts_on_a_dead_node() {
     fs::write(directory.path().join("alerts.yml"), alerts).unwrap();
     let prometheus = Prometheus::start(directory.path());
 
+    wait_until_every_panel_has_data(&cluster, &prometheus, &directory);
+
+    let firing = || {
+        let alerts = prometheus.ask("alerts", "").unwrap()["alerts"].as_array().unwrap().clone();
+        let names = alerts
+            .iter()
+            .filter(|alert| alert["state"] == "firing")
+            .map(|alert| alert["labels"]["alertname"].to_string());
+        names.collect::<BTreeSet<_>>()
+    };
+    assert_eq!(firing(), BTreeSet::new());
+    run("dev kill 3").ok();
+    eventually("the dead node is reported", || firing().contains("\"QuorateNodeDown\"").then_some(()));
+    eventually("the alert is sent on", || received.lock().contains("QuorateNodeDown").then_some(()));
+}
+
+/// Makes traffic until each query of the dashboard has a result. `directory` has the log of Prometheus.
+fn wait_until_every_panel_has_data(cluster: &Cluster, prometheus: &Prometheus, directory: &tempfile::TempDir) {
+    let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
+
     let dashboard: Value = serde_json::from_slice(&run("generate dashboard").ok().out).unwrap();
     let targets = dashboard["panels"]
         .as_array()
@@ -206,17 +226,4 @@ fn prometheus_fills_every_dashboard_panel_and_alerts_on_a_dead_node() {
         }
         empty.is_empty().then_some(())
     });
-
-    let firing = || {
-        let alerts = prometheus.ask("alerts", "").unwrap()["alerts"].as_array().unwrap().clone();
-        let names = alerts
-            .iter()
-            .filter(|alert| alert["state"] == "firing")
-            .map(|alert| alert["labels"]["alertname"].to_string());
-        names.collect::<BTreeSet<_>>()
-    };
-    assert_eq!(firing(), BTreeSet::new());
-    run("dev kill 3").ok();
-    eventually("the dead node is reported", || firing().contains("\"QuorateNodeDown\"").then_some(()));
-    eventually("the alert is sent on", || received.lock().contains("QuorateNodeDown").then_some(()));
 }

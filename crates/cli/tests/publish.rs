@@ -51,26 +51,7 @@ fn pub_parses_each_input_format_into_messages() {
     assert_eq!(again.iter().filter(|message| message["ordering_key"] == "pot").count(), 3);
     assert!(again.iter().any(|message| message["attributes"] == json!({ "kind": "green", "hot": "no" })), "{again:?}");
 
-    // A key per line, in various encodings and line endings.
-    cluster.run(&["topic", "create", "keyed"]).ok();
-    let text = "table-7\ttea\ntable-8\tgrüner Tee\n";
-    let windows = text.replace('\n', "\r\n");
-    let utf16 = |bytes: fn(u16) -> [u8; 2]| format!("\u{feff}{windows}").encode_utf16().flat_map(bytes).collect();
-    let files: [Vec<u8>; 6] = [
-        text.into(),
-        text.trim_end().into(),
-        windows.clone().into(),
-        format!("\u{feff}{windows}\r\n").into(),
-        utf16(u16::to_le_bytes),
-        utf16(u16::to_be_bytes),
-    ];
-    for file in &files {
-        publish("keyed", &["--key-separator", r"\t"], file).ok();
-    }
-    let keyed = read(&cluster, "keyed");
-    let keyed: Vec<_> =
-        keyed.iter().map(|it| (it["ordering_key"].as_str().unwrap(), it["data"].as_str().unwrap())).collect();
-    assert_eq!(keyed, [("table-7", "tea"), ("table-8", "grüner Tee")].repeat(files.len()));
+    lines_with_keys_are_parsed(&cluster);
 
     // Malformed input ends the command, and the error names the line.
     cluster.run(&["topic", "create", "tea", "--max-message-bytes", "20"]).ok();
@@ -99,6 +80,33 @@ fn pub_parses_each_input_format_into_messages() {
     assert_eq!(support::finish(endless, &["pub", "tea"]).code, Some(1));
 
     a_run_ends_when_its_topic_was_deleted_and_created_again(&cluster);
+}
+
+/// Publishes files with a key on each line, in various encodings and with various line endings.
+fn lines_with_keys_are_parsed(cluster: &Cluster) {
+    let publish = |topic: &str, flags: &[&str], input: &[u8]| {
+        cluster.user().run_with_input(&[&["pub", topic, "-o", "json"], flags].concat(), input)
+    };
+
+    cluster.run(&["topic", "create", "keyed"]).ok();
+    let text = "table-7\ttea\ntable-8\tgrüner Tee\n";
+    let windows = text.replace('\n', "\r\n");
+    let utf16 = |bytes: fn(u16) -> [u8; 2]| format!("\u{feff}{windows}").encode_utf16().flat_map(bytes).collect();
+    let files: [Vec<u8>; 6] = [
+        text.into(),
+        text.trim_end().into(),
+        windows.clone().into(),
+        format!("\u{feff}{windows}\r\n").into(),
+        utf16(u16::to_le_bytes),
+        utf16(u16::to_be_bytes),
+    ];
+    for file in &files {
+        publish("keyed", &["--key-separator", r"\t"], file).ok();
+    }
+    let keyed = read(cluster, "keyed");
+    let keyed: Vec<_> =
+        keyed.iter().map(|it| (it["ordering_key"].as_str().unwrap(), it["data"].as_str().unwrap())).collect();
+    assert_eq!(keyed, [("table-7", "tea"), ("table-8", "grüner Tee")].repeat(files.len()));
 }
 
 fn a_run_ends_when_its_topic_was_deleted_and_created_again(cluster: &Cluster) {

@@ -20,37 +20,7 @@ fn routes_filter_and_transform_messages() {
         cluster.run(&["topic", "create", topic]).ok();
     }
     let route = |arguments: &[&str]| cluster.run(&[&["route"], arguments].concat());
-    let large = [
-        "create",
-        "large",
-        "--from",
-        "orders",
-        "--to",
-        "large",
-        "--when",
-        "json.total > 100",
-        "--set",
-        "currency=\"EUR\"",
-        "--remove",
-        "draft",
-        "--key",
-        "json.customer.id",
-        "--data",
-        "{'total': json.total}",
-        "--dead-letters",
-        "broken",
-    ];
-    assert!(route(&large).ok().text().contains("route large from orders to large created"));
-    route(&["create", "all", "--from", "orders", "--to", "rest"]).ok();
-    route(&["create", "back", "--from", "large", "--to", "orders"]).fails(1, &["ROUTE_LOOP"]);
-    route(&["create", "odd", "--from", "orders", "--to", "rest", "--set", "a=json."])
-        .fails(1, &["route.set_attributes.a"]);
-    route(&["create", "odd", "--from", "orders", "--to", "rest", "--set", "=1"]).fails(1, &["attribute"]);
-    route(&["create", "odd", "--from", "orders", "--to", "rest", "--to", "rest"]).fails(1, &["rest is named twice"]);
-    route(&["create", "odd", "--from", "orders", "--to", "rest=0"]).fails(2, &["1 to 1000"]);
-    route(&["create", "odd", "--from", "orders"]).fails(2, &["--to"]);
-    cluster.run(&["sub", "large", "--exit"]).fails(1, &["is a route"]);
-    cluster.run(&["topic", "delete", "rest"]).fails(1, &["TOPIC_IN_USE"]);
+    routes_are_created_and_invalid_ones_refused(&cluster);
 
     let orders = [
         r#"{"total": 250, "customer": {"id": 7}, "note": "x"}"#,
@@ -92,6 +62,43 @@ fn routes_filter_and_transform_messages() {
     assert_eq!(route(&["ls", "-o", "json"]).ok().objects().len(), 2);
     route(&["delete", "all"]).ok();
     cluster.run(&["topic", "delete", "rest"]).ok();
+}
+
+/// Creates the route `large`, which filters and transforms orders, and the route `all`, which copies them.
+fn routes_are_created_and_invalid_ones_refused(cluster: &Cluster) {
+    let route = |arguments: &[&str]| cluster.run(&[&["route"], arguments].concat());
+
+    let large = [
+        "create",
+        "large",
+        "--from",
+        "orders",
+        "--to",
+        "large",
+        "--when",
+        "json.total > 100",
+        "--set",
+        "currency=\"EUR\"",
+        "--remove",
+        "draft",
+        "--key",
+        "json.customer.id",
+        "--data",
+        "{'total': json.total}",
+        "--dead-letters",
+        "broken",
+    ];
+    assert!(route(&large).ok().text().contains("route large from orders to large created"));
+    route(&["create", "all", "--from", "orders", "--to", "rest"]).ok();
+    route(&["create", "back", "--from", "large", "--to", "orders"]).fails(1, &["ROUTE_LOOP"]);
+    route(&["create", "odd", "--from", "orders", "--to", "rest", "--set", "a=json."])
+        .fails(1, &["route.set_attributes.a"]);
+    route(&["create", "odd", "--from", "orders", "--to", "rest", "--set", "=1"]).fails(1, &["attribute"]);
+    route(&["create", "odd", "--from", "orders", "--to", "rest", "--to", "rest"]).fails(1, &["rest is named twice"]);
+    route(&["create", "odd", "--from", "orders", "--to", "rest=0"]).fails(2, &["1 to 1000"]);
+    route(&["create", "odd", "--from", "orders"]).fails(2, &["--to"]);
+    cluster.run(&["sub", "large", "--exit"]).fails(1, &["is a route"]);
+    cluster.run(&["topic", "delete", "rest"]).fails(1, &["TOPIC_IN_USE"]);
 }
 
 #[test]

@@ -85,9 +85,10 @@ fn order(bus: &Bus) -> Saga {
     bus.create_saga("order", steps).unwrap()
 }
 
+const ORDERS: u64 = 200;
+
 #[test]
 fn sagas_finish_while_workers_and_leaders_are_killed() {
-    const ORDERS: u64 = 200;
     let cluster = Cluster::start(3);
     let world = Arc::new(World::default());
     let mut workers: Vec<Runtime> = [false, true].map(|is_direct| world.worker(&cluster, is_direct)).into();
@@ -122,7 +123,24 @@ fn sagas_finish_while_workers_and_leaders_are_killed() {
     let ended: Vec<SagaState> = ended.expect("all sagas end").unwrap();
 
     let paid: BTreeSet<u64> = (1..=ORDERS).filter(|number| !number.is_multiple_of(5)).collect();
-    for state in &ended {
+    assert_only_paid_orders_are_done(&ended, &paid, &world);
+
+    runtime.block_on(async {
+        assert_each_step_ran_in_order(&cluster, &paid).await;
+
+        // Executing a finished saga again returns its result without repeating it.
+        let again = bus.execute_saga(&saga, "order-7", &7).await.unwrap();
+        assert_eq!(again.status, SagaStatus::Completed);
+        assert_eq!(bus.saga("order-10").await.unwrap().unwrap().status, SagaStatus::Compensated);
+        assert!(bus.saga("nothing").await.unwrap().is_none());
+        assert!(bus.start_saga(&saga, "", &7).await.unwrap_err().message().contains("1 to 100 bytes"));
+    });
+    workers.into_iter().for_each(Runtime::shutdown_background);
+    saga_commands_show_the_outcomes(&cluster);
+}
+
+fn assert_only_paid_orders_are_done(ended: &[SagaState], paid: &BTreeSet<u64>, world: &World) {
+    for state in ended {
         let number = state.input.as_u64().unwrap();
         if paid.contains(&number) {
             assert_eq!(state.status, SagaStatus::Completed, "{state:?}");
@@ -134,40 +152,38 @@ fn sagas_finish_while_workers_and_leaders_are_killed() {
         }
     }
     for done in [&world.reserved, &world.charged, &world.shipped] {
-        assert_eq!(*done.lock(), paid, "nothing stays done of what was undone");
+        assert_eq!(*done.lock(), *paid, "nothing stays done of what was undone");
     }
+}
 
-    runtime.block_on(async {
-        let events = cluster.client().messages().list(&MessageQuery::of("shop.sagas"), usize::MAX).await.unwrap();
-        let mut steps: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        let mut turns = BTreeSet::new();
-        for event in events {
-            let state: SagaState = event.json().unwrap();
-            assert!(state.claimed || turns.insert((state.id.clone(), state.turn)), "{state:?}");
-            if !state.claimed && state.failed_attempts == 0 {
-                steps.entry(state.id.clone()).or_default().push(state.next());
-            }
+/// Reads the states that the sagas have stored. Checks that each state has only one successor, and that each saga went
+/// through the expected steps.
+async fn assert_each_step_ran_in_order(cluster: &Cluster, paid: &BTreeSet<u64>) {
+    let events = cluster.client().messages().list(&MessageQuery::of("shop.sagas"), usize::MAX).await.unwrap();
+    let mut steps: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut turns = BTreeSet::new();
+    for event in events {
+        let state: SagaState = event.json().unwrap();
+        assert!(state.claimed || turns.insert((state.id.clone(), state.turn)), "{state:?}");
+        if !state.claimed && state.failed_attempts == 0 {
+            steps.entry(state.id.clone()).or_default().push(state.next());
         }
-        assert_eq!(steps.len() as u64, ORDERS);
-        for (saga, mut steps) in steps {
-            // A step appears twice if a worker has returned it without running it.
-            steps.dedup();
-            let number: u64 = saga["order-".len()..].parse().unwrap();
-            let expected: &[&str] = if paid.contains(&number) {
-                &["do:reserve", "do:charge", "do:ship", ""]
-            } else {
-                &["do:reserve", "do:charge", "undo:refund", "undo:release", ""]
-            };
-            assert_eq!(steps, expected, "{saga}");
-        }
-        // Executing a finished saga again returns its result without repeating it.
-        let again = bus.execute_saga(&saga, "order-7", &7).await.unwrap();
-        assert_eq!(again.status, SagaStatus::Completed);
-        assert_eq!(bus.saga("order-10").await.unwrap().unwrap().status, SagaStatus::Compensated);
-        assert!(bus.saga("nothing").await.unwrap().is_none());
-        assert!(bus.start_saga(&saga, "", &7).await.unwrap_err().message().contains("1 to 100 bytes"));
-    });
-    workers.into_iter().for_each(Runtime::shutdown_background);
+    }
+    assert_eq!(steps.len() as u64, ORDERS);
+    for (saga, mut steps) in steps {
+        // A step appears twice if a worker has returned it without running it.
+        steps.dedup();
+        let number: u64 = saga["order-".len()..].parse().unwrap();
+        let expected: &[&str] = if paid.contains(&number) {
+            &["do:reserve", "do:charge", "do:ship", ""]
+        } else {
+            &["do:reserve", "do:charge", "undo:refund", "undo:release", ""]
+        };
+        assert_eq!(steps, expected, "{saga}");
+    }
+}
+
+fn saga_commands_show_the_outcomes(cluster: &Cluster) {
     let stats = cluster.run(&["saga", "stats", "shop", "-o", "json"]).ok().object();
     assert_eq!(
         (&stats["completed"], &stats["compensated"], &stats["failures"]["charge"]),
@@ -256,15 +272,7 @@ async fn services_exchange_requests_events_and_tasks() {
     all.sort();
     assert_eq!(all, ["mails ann", "send early", "send hello", "users ann"]);
 
-    let now = TaskOptions::default();
-    let tomorrow = TaskOptions::default().delay(Duration::from_secs(86_400));
-    for (task, options) in [("tomorrow", tomorrow.priority(9)), ("normal", now), ("urgent", now.priority(5))] {
-        users.submit_task_with("print", task, options).await.unwrap();
-    }
-    let refused = users.submit_task_with("print", "x", now.priority(10)).await.unwrap_err();
-    assert!(refused.message().contains("priority"), "{refused}");
-    let printed = cluster.run(&["sub", "shop.task.print", "--count", "2", "-o", "raw"]).ok().text();
-    assert_eq!(printed, "\"urgent\"\n\"normal\"\n");
+    tasks_have_priorities_and_delays(&cluster, &users).await;
 
     users.submit_task("send", &7).await.unwrap();
     assert!(dead_letter(&cluster).contains("expected a string"));
@@ -279,6 +287,18 @@ async fn services_exchange_requests_events_and_tasks() {
     }
     users.stop().await;
     mails.stop().await;
+}
+
+async fn tasks_have_priorities_and_delays(cluster: &Cluster, users: &Bus) {
+    let now = TaskOptions::default();
+    let tomorrow = TaskOptions::default().delay(Duration::from_secs(86_400));
+    for (task, options) in [("tomorrow", tomorrow.priority(9)), ("normal", now), ("urgent", now.priority(5))] {
+        users.submit_task_with("print", task, options).await.unwrap();
+    }
+    let refused = users.submit_task_with("print", "x", now.priority(10)).await.unwrap_err();
+    assert!(refused.message().contains("priority"), "{refused}");
+    let printed = cluster.run(&["sub", "shop.task.print", "--count", "2", "-o", "raw"]).ok().text();
+    assert_eq!(printed, "\"urgent\"\n\"normal\"\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -264,6 +264,10 @@ async fn messages_of_a_key_are_handled_in_order(client: &Client) {
 
     // Close the subscriber first, so that the next one gets both new messages together.
     subscriber.close(TIMEOUT).await;
+    a_nack_takes_back_later_messages_of_its_key(client, &publisher).await;
+}
+
+async fn a_nack_takes_back_later_messages_of_its_key(client: &Client, publisher: &quorate_client::Publisher) {
     let messages = ["1", "2"].map(|data| Message::new(data).ordering_key("a"));
     assert!(publisher.publish_all(messages).await.iter().all(Result::is_ok));
     let mut subscriber = client.subscriber("lines").build().await.unwrap();

@@ -64,13 +64,18 @@ fn users_text_is_escaped_for_terminals_and_unchanged_for_programs() {
     assert_eq!(cluster.line("read orders --exit -o json").ok().object()["data"], HOSTILE);
     assert_eq!(cluster.line("topic get orders -o json").ok().object()["labels"]["note"], HOSTILE);
 
+    replies_are_escaped(&cluster);
+}
+
+/// Checks the replies and errors that `quorate request` prints.
+fn replies_are_escaped(cluster: &Cluster) {
     let _repliers = [("echo", "cat"), ("fail", "cat >&2; exit 1")]
         .map(|(name, script)| Running(cluster.user().command(&["reply", name, "--exec", script]).spawn().unwrap()));
     let reply =
         eventually("a reply", || Some(cluster.run(&["request", "echo", HOSTILE])).filter(|it| it.code == Some(0)));
     assert_eq!(reply.text(), format!("{HOSTILE}\n"));
     std::fs::write(cluster.user().home().join("data"), HOSTILE).unwrap();
-    assert_escaped("request", &on_terminal(&cluster, "request echo < data"));
+    assert_escaped("request", &on_terminal(cluster, "request echo < data"));
     let error = eventually("an error", || {
         Some(cluster.run(&["request", "fail", HOSTILE]).err).filter(|error| error.contains("forged"))
     });

@@ -90,32 +90,43 @@ fn clients_connect_with_tls_or_without_and_certificates_are_replaced_under_load(
 
     replace_under_load(&cluster, &first, &second, [&certificate, &key]);
 
-    // An invalid certificate is logged, and the node keeps the previous one.
+    invalid_certificates_are_reported(&cluster, &second, &certificate, &key);
+}
+
+/// Replaces the node's files with invalid ones. Each is reported, and the node keeps its certificate from the authority
+/// `second`.
+fn invalid_certificates_are_reported(cluster: &Cluster, second: &Authority, certificate: &Path, key: &Path) {
+    let node = cluster.node(1);
+    let secure = |authority: &Authority, arguments: &[&str]| {
+        let options = ["--server", &node.client, "--ca-file", authority.file.to_str().unwrap()];
+        cluster.run(&[&options[..], arguments].concat())
+    };
+
     let check = || cluster.run(&["server", "check", "--config", node.config.to_str().unwrap()]);
     let reported = |what: &str| {
         eventually(what, || {
             let log = fs::read_to_string(&node.log).unwrap();
             log.lines().any(|line| line.contains(what) && line.contains("earlier certificate")).then_some(())
         });
-        secure(&second, &["topic", "ls"]).ok();
+        secure(second, &["topic", "ls"]).ok();
     };
     let mut expired = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     expired.not_after = date_time_ymd(2020, 1, 1);
-    second.sign(&expired, &certificate, &key);
+    second.sign(&expired, certificate, key);
     assert!(check().ok().text().contains("expired on 2020-01-01"));
     reported("expired on 2020-01-01");
 
     let pem = KeyPair::generate().unwrap().serialize_pem();
-    fs::write(&key, &pem).unwrap();
+    fs::write(key, &pem).unwrap();
     check().fails(1, &["tls.key_file", "isn't the key of the certificate"]);
     reported("isn't the key of the certificate");
 
     // No part of a private key is printed, even from a malformed file.
-    fs::write(&key, pem.replace('\n', " ")).unwrap();
+    fs::write(key, pem.replace('\n', " ")).unwrap();
     let result = check().fails(1, &["tls.key_file", "its line breaks are missing"]);
     assert!(result.err.len() < 400, "{}", result.err);
 
-    second.certify(&["broker-1"], &certificate, &key);
+    second.certify(&["broker-1"], certificate, key);
     assert!(check().ok().text().contains("isn't for 127.0.0.1"));
 }
 

@@ -41,23 +41,7 @@ fn every_node_reports_the_full_trace_after_a_failover() {
     let nack = json!({ "ack_ids": [first["deliveries"][0]["ack_id"]], "error": "card declined", "pause": "0s" });
     post(address, "subscriptions/billing:nack", &nack);
     assert_eq!(summary(&trace(), "billing"), "delivered returned → retrying");
-    // More segments of the offset index than one step of the search covers.
-    cluster
-        .run(&[
-            "bench",
-            "pub",
-            "--topic",
-            "orders",
-            "--messages",
-            "200",
-            "--size",
-            "100KiB",
-            "--payload",
-            "random",
-            "--in-flight",
-            "1",
-        ])
-        .ok();
+    publish_filler(&cluster);
 
     cluster.run(&["dev", "kill", &leader.to_string()]).ok();
     cluster.run(&["sub", "billing", "--exit"]).ok();
@@ -80,6 +64,26 @@ fn every_node_reports_the_full_trace_after_a_failover() {
     post(address, "subscriptions/billing:seek", &json!({ "position": { "earliest": {} } }));
     assert_eq!(summary(&trace(), "billing"), "delivered returned delivered acknowledged seeked → waiting");
     cluster.run(&["trace", "no id"]).fails(1, &["message_id"]);
+}
+
+/// Makes the log of `orders` so long that a trace needs several steps to search its offset index.
+fn publish_filler(cluster: &Cluster) {
+    cluster
+        .run(&[
+            "bench",
+            "pub",
+            "--topic",
+            "orders",
+            "--messages",
+            "200",
+            "--size",
+            "100KiB",
+            "--payload",
+            "random",
+            "--in-flight",
+            "1",
+        ])
+        .ok();
 }
 
 /// Describes a message's copies by kind, topic and offset. The copies of each copy follow it in brackets.

@@ -11,42 +11,11 @@ use serde_json::json;
 fn a_blob_is_kept_by_any_copy_of_its_message_and_deleted_when_none_is_left() {
     let cluster = Cluster::start(1);
     let home = cluster.user().home();
-    let address = &cluster.node(1).client;
     let run = |commands: &str| shell(&cluster, home, commands);
     let first = |topic: &str| {
         eventually(topic, || cluster.line(&format!("read {topic} --exit -o json")).ok().objects().first().map(id_of))
     };
-    run("for topic in in routed dead redriven copied sent held saved; do quorate topic create $topic; done
-         quorate route create copy --from in --to routed --when \"attributes.way == 'routed'\"
-         quorate subscription create work --topic in --dead-letter-topic dead --max-attempts 1 \
-             --filter \"attributes.way in ['dead', 'redriven']\"");
-    let ways = ["routed", "dead", "redriven", "copied", "sent", "held", "unused"];
-    for way in ways {
-        let file = random_file(&cluster, way, 1_000);
-        cluster.line(&format!("pub in --blob {file} -H way={way}")).ok();
-    }
-    publish(&cluster, "saved", &random_file(&cluster, "restored", 1_000));
-    for _ in 0..2 {
-        let pulled = post(address, "subscriptions/work:pull", &json!({ "max_messages": 1, "wait": "20s" }));
-        post(address, "subscriptions/work:nack", &json!({ "ack_ids": [pulled["deliveries"][0]["ack_id"]] }));
-    }
-    let letters = eventually("two dead letters", || {
-        Some(cluster.line("read dead --exit -o json").ok().objects()).filter(|letters| letters.len() == 2)
-    });
-    let message = |way: &str| {
-        let all = cluster.line("read in --exit -o json").ok().objects();
-        json!({ "attributes": all.iter().find(|it| it["attributes"]["way"] == way).unwrap()["attributes"] })
-    };
-    post(address, "topics/sent:publish", &json!({ "messages": [message("sent")] }));
-    let held = json!({ "messages": [{ "topic": "held", "message": message("held") }], "hold": {} });
-    let handle = post(address, "transactions:commit", &held)["handle"].as_str().unwrap().to_owned();
-    run("quorate read in --exit -o json | grep '\"copied\"' | quorate pub copied --format json
-         quorate dlq redrive dead --to redriven
-         quorate backup create backup
-         quorate restore backup --topic saved --as restored");
-    let redriven = cluster.line("read redriven --exit -o json").ok().objects();
-    assert!(redriven[0]["attributes"]["quorate.subscription"].is_null(), "{redriven:?}");
-    cluster.line(&format!("message delete {} {}", id_of(&redriven[0]), id_of(&letters[1]))).ok();
+    let handle = copy_messages_in_every_way(&cluster);
     first("routed");
 
     // Kill the node during an upload, and restart it with a grace period of two seconds for unused blobs.
@@ -75,6 +44,47 @@ fn a_blob_is_kept_by_any_copy_of_its_message_and_deleted_when_none_is_left() {
     let is_no_blob =
         |file: &std::path::PathBuf| ["topics", "markers"].iter().any(|it| file.parent().unwrap().ends_with(it));
     eventually("no blob is left", || files(&store(&cluster)).iter().all(is_no_blob).then_some(()));
+}
+
+/// Publishes messages with blobs, and copies each in a different way to the topic that is named after that way. Returns
+/// the handle of the half message for the topic `held`.
+fn copy_messages_in_every_way(cluster: &Cluster) -> String {
+    let home = cluster.user().home();
+    let address = &cluster.node(1).client;
+    let run = |commands: &str| shell(cluster, home, commands);
+
+    run("for topic in in routed dead redriven copied sent held saved; do quorate topic create $topic; done
+         quorate route create copy --from in --to routed --when \"attributes.way == 'routed'\"
+         quorate subscription create work --topic in --dead-letter-topic dead --max-attempts 1 \
+             --filter \"attributes.way in ['dead', 'redriven']\"");
+    let ways = ["routed", "dead", "redriven", "copied", "sent", "held", "unused"];
+    for way in ways {
+        let file = random_file(cluster, way, 1_000);
+        cluster.line(&format!("pub in --blob {file} -H way={way}")).ok();
+    }
+    publish(cluster, "saved", &random_file(cluster, "restored", 1_000));
+    for _ in 0..2 {
+        let pulled = post(address, "subscriptions/work:pull", &json!({ "max_messages": 1, "wait": "20s" }));
+        post(address, "subscriptions/work:nack", &json!({ "ack_ids": [pulled["deliveries"][0]["ack_id"]] }));
+    }
+    let letters = eventually("two dead letters", || {
+        Some(cluster.line("read dead --exit -o json").ok().objects()).filter(|letters| letters.len() == 2)
+    });
+    let message = |way: &str| {
+        let all = cluster.line("read in --exit -o json").ok().objects();
+        json!({ "attributes": all.iter().find(|it| it["attributes"]["way"] == way).unwrap()["attributes"] })
+    };
+    post(address, "topics/sent:publish", &json!({ "messages": [message("sent")] }));
+    let held = json!({ "messages": [{ "topic": "held", "message": message("held") }], "hold": {} });
+    let handle = post(address, "transactions:commit", &held)["handle"].as_str().unwrap().to_owned();
+    run("quorate read in --exit -o json | grep '\"copied\"' | quorate pub copied --format json
+         quorate dlq redrive dead --to redriven
+         quorate backup create backup
+         quorate restore backup --topic saved --as restored");
+    let redriven = cluster.line("read redriven --exit -o json").ok().objects();
+    assert!(redriven[0]["attributes"]["quorate.subscription"].is_null(), "{redriven:?}");
+    cluster.line(&format!("message delete {} {}", id_of(&redriven[0]), id_of(&letters[1]))).ok();
+    handle
 }
 
 #[test]

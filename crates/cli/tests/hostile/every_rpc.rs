@@ -47,13 +47,7 @@ fn a_node_survives_boundary_values_and_mutated_requests_on_every_rpc() {
     let cluster = Cluster::start(1);
     let methods = methods();
     let mut values = Values::new(seed);
-    cluster.line("topic create events --keyed").ok();
-    cluster.line("kv create settings").ok();
-    cluster.line("kv put settings key:other 1").ok();
-    cluster.line("topic create shop.sagas --keyed --partitions 1").ok();
-    cluster.line("group seek readers --topic events --to earliest").ok();
-    // Without this quota, a request with an extreme partition count would make the rest of the run slow.
-    cluster.line("access quota set * --partitions 50").ok();
+    create_resources(&cluster);
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let connection = runtime.block_on(Connection::open(&cluster.node(1).client, ""));
@@ -64,16 +58,7 @@ fn a_node_survives_boundary_values_and_mutated_requests_on_every_rpc() {
         // The plausible request goes first and alone, so that it finds its resources before another request can change
         // them.
         for requests in [0..1, 1..REQUESTS] {
-            let request = |number: u32| {
-                values.hostile_one_in = [0, 0, 1, 3, 6, 6, 12, 12][number as usize];
-                let count = if method.is_client_streaming() { 3 } else { 1 };
-                let messages: Vec<_> = (0..count).map(|_| values.message(&method.input(), 4)).collect();
-                let mut encoded: Vec<_> = messages.iter().map(Message::encode_to_vec).collect();
-                if number == 1 {
-                    encoded[0] = values.damage(std::mem::take(&mut encoded[0]));
-                }
-                (number, messages, encoded.iter().flat_map(|message| frame(message)).collect::<Vec<u8>>())
-            };
+            let request = |number: u32| build_request(&mut values, method, number);
             let requests: Vec<_> = requests.map(request).collect();
             let is_unary = !method.is_server_streaming() && requests.len() == 1;
             let time = if is_unary { 20 * CALL_TIME } else { CALL_TIME };
@@ -112,4 +97,31 @@ fn a_node_survives_boundary_values_and_mutated_requests_on_every_rpc() {
     cluster.line("dev restart 1").ok();
     cluster.line("topic ls").ok();
     assert_unharmed(&cluster, &format!("seed {seed}, after a restart"));
+}
+
+/// Creates the resources that plausible requests name.
+fn create_resources(cluster: &Cluster) {
+    cluster.line("topic create events --keyed").ok();
+    cluster.line("kv create settings").ok();
+    cluster.line("kv put settings key:other 1").ok();
+    cluster.line("topic create shop.sagas --keyed --partitions 1").ok();
+    cluster.line("group seek readers --topic events --to earliest").ok();
+    // Without this quota, a request with an extreme partition count would make the rest of the run slow.
+    cluster.line("access quota set * --partitions 50").ok();
+}
+
+/// Builds the request with this number; see [`REQUESTS`]. Returns the number, the messages, and the encoded body.
+fn build_request(
+    values: &mut Values,
+    method: &MethodDescriptor,
+    number: u32,
+) -> (u32, Vec<prost_reflect::DynamicMessage>, Vec<u8>) {
+    values.hostile_one_in = [0, 0, 1, 3, 6, 6, 12, 12][number as usize];
+    let count = if method.is_client_streaming() { 3 } else { 1 };
+    let messages: Vec<_> = (0..count).map(|_| values.message(&method.input(), 4)).collect();
+    let mut encoded: Vec<_> = messages.iter().map(Message::encode_to_vec).collect();
+    if number == 1 {
+        encoded[0] = values.damage(std::mem::take(&mut encoded[0]));
+    }
+    (number, messages, encoded.iter().flat_map(|message| frame(message)).collect::<Vec<u8>>())
 }
