@@ -72,6 +72,20 @@ async fn invalid_topics_are_refused() {
         check(&expected, &topics.create_topic(request).await.unwrap_err());
     }
 
+    other_topic_requests_are_refused(&mut topics).await;
+
+    // The refused requests changed nothing.
+    let all = topics.list_topics(v1::ListTopicsRequest::default()).await.unwrap().into_inner().topics;
+    assert_eq!(all.iter().map(|topic| topic.name.as_str()).collect::<Vec<_>>(), ["books"]);
+    cluster.stop().await;
+}
+
+/// Checks invalid requests to get, delete, update and list topics.
+async fn other_topic_requests_are_refused(
+    topics: &mut v1::topic_service_client::TopicServiceClient<tonic::transport::Channel>,
+) {
+    let invalid = Code::InvalidArgument;
+
     let missing = Expected("unknown topic", Code::NotFound, "TOPIC_NOT_FOUND", &[("topic", "films")]);
     let name = "films".to_owned();
     check(&missing, &topics.get_topic(v1::GetTopicRequest { name: name.clone() }).await.unwrap_err());
@@ -90,11 +104,6 @@ async fn invalid_topics_are_refused() {
     let request = v1::ListTopicsRequest { page_size: 0, page_token: "made up".to_owned() };
     let expected = Expected("page token", invalid, "INVALID_PAGE_TOKEN", &[("field", "page_token")]);
     check(&expected, &topics.list_topics(request).await.unwrap_err());
-
-    // The refused requests changed nothing.
-    let all = topics.list_topics(v1::ListTopicsRequest::default()).await.unwrap().into_inner().topics;
-    assert_eq!(all.iter().map(|topic| topic.name.as_str()).collect::<Vec<_>>(), ["books"]);
-    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -108,7 +108,30 @@ async fn summaries_history_and_findings_cover_all_nodes_and_only_what_the_caller
     });
     assert_eq!(sizes.await, [("bank.transfers".to_owned(), 1, 0), ("shop.orders".to_owned(), 6, 0)]);
 
-    // A team's owner.
+    a_team_sees_only_its_own_resources(&shop).await;
+
+    // The last node answers without a quorum.
+    cluster.stop_node(2).await;
+    cluster.stop_node(3).await;
+    eventually("the critical findings come first", async || {
+        let kinds = Vec::from_iter(admin.findings("").await.unwrap().into_iter().map(|it| it.kind).take(3));
+        (kinds == ["no_leader", "node_down", "node_down"]).then_some(())
+    })
+    .await;
+    assert_eq!(admin.history(None).await.unwrap().missing_node_ids, [2, 3]);
+    let causes = Vec::from_iter(shop.findings("").await.unwrap().into_iter().map(|it| it.cause));
+    assert_eq!(causes[0], "no leader for shop.orders/0, shop.orders/1, shop.orders/2 (3 in all)");
+    assert!(causes.iter().all(|it| !it.contains("bank") && !it.contains("node")), "{causes:?}");
+    let is_unavailable = async || (shop.subscriptions().await[0].unavailable_partitions == 3).then_some(());
+    eventually("no partition is available", is_unavailable).await;
+    cluster.stop().await;
+}
+
+/// Checks what the owner of `shop.*` sees of the summaries, the history and the findings.
+async fn a_team_sees_only_its_own_resources(shop: &Caller) {
+    let has_latency =
+        |history: v1::GetHistoryResponse| history.points.iter().any(|it| it.publish_p99_seconds.is_some());
+
     assert_eq!(Vec::from_iter(shop.topics().await.into_iter().map(|it| it.name)), ["shop.orders"]);
     let backlogs = shop.subscriptions().await.into_iter().map(|it| (it.name, it.backlog_messages));
     assert_eq!(Vec::from_iter(backlogs), [("shop.workers".to_owned(), 6)]);
@@ -133,22 +156,6 @@ async fn summaries_history_and_findings_cover_all_nodes_and_only_what_the_caller
     for (status, reason) in refused {
         assert_eq!(refusal(&status).1, reason, "{status}");
     }
-
-    // The last node answers without a quorum.
-    cluster.stop_node(2).await;
-    cluster.stop_node(3).await;
-    eventually("the critical findings come first", async || {
-        let kinds = Vec::from_iter(admin.findings("").await.unwrap().into_iter().map(|it| it.kind).take(3));
-        (kinds == ["no_leader", "node_down", "node_down"]).then_some(())
-    })
-    .await;
-    assert_eq!(admin.history(None).await.unwrap().missing_node_ids, [2, 3]);
-    let causes = Vec::from_iter(shop.findings("").await.unwrap().into_iter().map(|it| it.cause));
-    assert_eq!(causes[0], "no leader for shop.orders/0, shop.orders/1, shop.orders/2 (3 in all)");
-    assert!(causes.iter().all(|it| !it.contains("bank") && !it.contains("node")), "{causes:?}");
-    let is_unavailable = async || (shop.subscriptions().await[0].unavailable_partitions == 3).then_some(());
-    eventually("no partition is available", is_unavailable).await;
-    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

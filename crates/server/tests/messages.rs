@@ -170,8 +170,16 @@ async fn messages_are_listed_by_search_criteria() {
     let bare = list(&address, &v1::ListMessagesRequest { without_data: true, ..with() }).await.unwrap();
     assert!(bare.iter().all(|message| message.message.as_ref().unwrap().data.is_empty()));
 
+    invalid_lists_are_refused(&address, &all).await;
+    cluster.stop().await;
+}
+
+/// Makes one field of the valid request `all` invalid at a time.
+async fn invalid_lists_are_refused(address: &str, all: &v1::ListMessagesRequest) {
+    let with = || all.clone();
+
     let refused = async |request: v1::ListMessagesRequest| {
-        let (code, reason, _) = refusal(&list(&address, &request).await.unwrap_err());
+        let (code, reason, _) = refusal(&list(address, &request).await.unwrap_err());
         (code, reason)
     };
     let is = |code, reason: &str| (code, reason.to_owned());
@@ -195,7 +203,6 @@ async fn messages_are_listed_by_search_criteria() {
     );
     let topic = "nobody".to_owned();
     assert_eq!(refused(v1::ListMessagesRequest { topic, ..with() }).await, is(Code::NotFound, "TOPIC_NOT_FOUND"));
-    cluster.stop().await;
 }
 
 /// Publishes the numbers below `count`, each with a later publish time than the one before. Returns their ids.
@@ -410,11 +417,7 @@ async fn a_subscription_seeks_to_a_snapshot() {
     subscribe(&address(1), "billing").await;
     publish(&address(1), "orders", Some(0), &["a", "b", "c"]).await;
     publish(&address(1), "orders", Some(1), &["d", "e"]).await;
-    let mut taken = Vec::new();
-    while taken.len() < 5 {
-        taken.extend(pull(&address(1), "billing", 100).await);
-    }
-    taken.sort_by_key(|delivery| texts_of(std::slice::from_ref(delivery)));
+    let taken = pull_five_sorted(&address(1)).await;
     acknowledge(&address(1), "billing", &[taken[1].clone(), taken[3].clone()]).await;
     let snapshot = async |address: &str, name: &str| {
         let request = v1::SnapshotSubscriptionRequest { name: name.to_owned() };
@@ -458,4 +461,14 @@ async fn a_subscription_seeks_to_a_snapshot() {
     let missing = snapshot(&address(1), "nobody").await.unwrap_err();
     assert_eq!(refusal(&missing).1, "SUBSCRIPTION_NOT_FOUND");
     cluster.stop().await;
+}
+
+/// Pulls five messages of the subscription `billing`, and sorts them by their data.
+async fn pull_five_sorted(address: &str) -> Vec<v1::Delivery> {
+    let mut taken = Vec::new();
+    while taken.len() < 5 {
+        taken.extend(pull(address, "billing", 100).await);
+    }
+    taken.sort_by_key(|delivery| texts_of(std::slice::from_ref(delivery)));
+    taken
 }

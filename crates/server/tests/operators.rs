@@ -85,25 +85,7 @@ async fn subscription_status_covers_partitions_on_all_leaders() {
         publish(&address, "orders", Some(partition), &["a", "b", "c", "d"]).await;
     }
     subscribe(&address, "billing", "orders", "dead").await;
-    // Status is available before any delivery, and doesn't start a dispatcher.
-    for (status, partition) in status(&address, "billing").await.into_iter().zip(0..) {
-        let age = status.oldest_unacknowledged_age.unwrap();
-        assert!(age.seconds < TEST_TIMEOUT.as_secs() as i64, "{age:?}");
-        let expected = v1::SubscriptionPartitionStatus {
-            partition,
-            backlog_messages: 4,
-            oldest_unacknowledged_age: Some(age),
-            depths: vec![v1::PriorityDepth { priority: 0, ready: 4, waiting: 0 }],
-            position_offset: Some(0),
-            lowest_owed_offset: Some(0),
-            end_offset: 4,
-            accuracy: v1::Accuracy::Exact.into(),
-            caught_up_in: status.caught_up_in,
-            loses_messages_in: status.loses_messages_in,
-            ..Default::default()
-        };
-        assert_eq!(status, expected);
-    }
+    assert_status_before_deliveries(&address).await;
 
     let all = pull_all(&address, "billing", 12).await;
     let of = |partition: u32| -> Vec<v1::Delivery> {
@@ -137,6 +119,28 @@ async fn subscription_status_covers_partitions_on_all_leaders() {
     let response = nodes::subscriptions(&address).await.get_subscription(request).await.unwrap().into_inner();
     assert!(response.subscription.unwrap().partition_status.is_empty());
     cluster.stop().await;
+}
+
+/// Checks that each partition has a status before any delivery, which doesn't start a dispatcher.
+async fn assert_status_before_deliveries(address: &str) {
+    for (status, partition) in status(address, "billing").await.into_iter().zip(0..) {
+        let age = status.oldest_unacknowledged_age.unwrap();
+        assert!(age.seconds < TEST_TIMEOUT.as_secs() as i64, "{age:?}");
+        let expected = v1::SubscriptionPartitionStatus {
+            partition,
+            backlog_messages: 4,
+            oldest_unacknowledged_age: Some(age),
+            depths: vec![v1::PriorityDepth { priority: 0, ready: 4, waiting: 0 }],
+            position_offset: Some(0),
+            lowest_owed_offset: Some(0),
+            end_offset: 4,
+            accuracy: v1::Accuracy::Exact.into(),
+            caught_up_in: status.caught_up_in,
+            loses_messages_in: status.loses_messages_in,
+            ..Default::default()
+        };
+        assert_eq!(status, expected);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -78,17 +78,7 @@ async fn redrive(address: &str, request: v1::RedriveDeadLettersRequest) -> Resul
 async fn a_redrive_reaches_only_the_subscription_that_failed_and_only_once() {
     let mut cluster = Cluster::start(3).await;
     let [one, two, three] = [1, 2, 3].map(|node| cluster.place(node).client);
-    create(&one, "orders", 3).await;
-    create(&one, "dead", 2).await;
-    subscribe(&one, "billing", v1::Subscription::default()).await.unwrap();
-    subscribe(&one, "shipping", v1::Subscription::default()).await.unwrap();
-    let past = prost_types::Timestamp { seconds: 1, nanos: 0 };
-    let special =
-        [v1::Message { priority: 5, ..message("urgent") }, v1::Message { deliver_at: Some(past), ..message("late") }];
-    let request = v1::PublishRequest { topic: "orders".to_owned(), partition: Some(0), messages: special.into() };
-    nodes::publisher(&one).await.publish(request).await.unwrap();
-    let gone = publish(&one, "orders", Some(1), &["gone", "a", "b"]).await.remove(0).message_id;
-    publish(&one, "orders", Some(2), &["c", "long"]).await;
+    let gone = publish_seven_orders(&one).await;
     // Both subscriptions dead-letter everything at the first attempt, into one topic.
     for name in ["billing", "shipping"] {
         nack(&two, name, &pull(&two, name, 7).await, true).await;
@@ -140,15 +130,37 @@ async fn a_redrive_reaches_only_the_subscription_that_failed_and_only_once() {
     let again = pull(&two, "billing", 3).await;
     assert_eq!(Vec::from_iter(texts(&again)), ["late", "long", "urgent"]);
     ack(&two, "billing", &again).await;
+    await_final_backlogs(&two).await;
+    cluster.stop().await;
+}
+
+/// Creates the topics and two subscriptions, and publishes to all partitions. Returns the id of the message `gone`.
+async fn publish_seven_orders(address: &str) -> String {
+    create(address, "orders", 3).await;
+    create(address, "dead", 2).await;
+    subscribe(address, "billing", v1::Subscription::default()).await.unwrap();
+    subscribe(address, "shipping", v1::Subscription::default()).await.unwrap();
+    let past = prost_types::Timestamp { seconds: 1, nanos: 0 };
+    let special =
+        [v1::Message { priority: 5, ..message("urgent") }, v1::Message { deliver_at: Some(past), ..message("late") }];
+    let request = v1::PublishRequest { topic: "orders".to_owned(), partition: Some(0), messages: special.into() };
+    nodes::publisher(address).await.publish(request).await.unwrap();
+    let gone = publish(address, "orders", Some(1), &["gone", "a", "b"]).await.remove(0).message_id;
+    publish(address, "orders", Some(2), &["c", "long"]).await;
+    gone
+}
+
+/// Waits until only the dead letters that weren't redriven are left: the seven of `shipping`, and that of the deleted
+/// message.
+async fn await_final_backlogs(address: &str) {
     for (name, expected) in [("billing", 0), ("shipping", 0), ("quorate.redrive.dead", 8)] {
         eventually(&format!("{name} has a backlog of {expected}"), async || {
-            let status = get(&two, name).await.partition_status;
+            let status = get(address, name).await.partition_status;
             let backlog: u64 = status.iter().map(|it| it.backlog_messages).sum();
             (backlog == expected && status.iter().all(|it| !it.unavailable)).then_some(())
         })
         .await;
     }
-    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

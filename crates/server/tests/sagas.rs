@@ -210,24 +210,7 @@ async fn stuck_sagas_are_listed_counted_and_skipped_and_a_deadline_ends_a_saga_w
         shop.run(step, Outcome::Error("bank down".to_owned())).await;
     }
 
-    // The Go SDK writes empty maps as null, and the Python SDK's times have a fraction.
-    let foreign = |id: &str, turn| {
-        let steps = [json!({"action": "other", "attempts": 1, "timeout_ms": 1000})];
-        json!({"id": id, "name": "n", "steps": steps, "status": "running", "turn": turn, "results": null,
-               "began_ms": 1.5, "tenant": "a"})
-    };
-    shop.append("go", &foreign("go", json!(0)), "do:other").await;
-    shop.append("bad", &foreign("bad", json!("first")), "do:other").await;
-    assert_eq!(shop.get("go").await.unwrap().other_fields["tenant"], "\"a\"");
-    assert!(shop.get("bad").await.unwrap_err().message().contains("turn: invalid type"));
-    for page_size in [1, 0] {
-        let all = v1::ListSagasRequest { page_size, ..Default::default() };
-        let (ids, warnings) = shop.list(all.clone()).await;
-        assert_eq!(ids, ["late", "stuck", "go"]);
-        assert!(matches!(warnings.as_slice(), [only] if only.contains("turn: ")), "{warnings:?}");
-        assert_eq!(shop.list(v1::ListSagasRequest { unfinished: true, ..all.clone() }).await.0, ["stuck", "go"]);
-        assert_eq!(shop.list(v1::ListSagasRequest { stuck: true, ..all }).await.0, ["stuck"]);
-    }
+    states_of_other_sdks_are_read_and_listed(&shop).await;
 
     let has_metrics = async |lines: &[&str]| {
         let metrics = nodes::get(&address, "/v1/nodes/1:metrics").await.replace('\\', "");
@@ -251,6 +234,28 @@ async fn stuck_sagas_are_listed_counted_and_skipped_and_a_deadline_ends_a_saga_w
     let none = [r#"quorate_sagas_stuck{bus="shop",partition="0"} 0"#];
     eventually("none is stuck", async || has_metrics(&none).await).await;
     cluster.stop().await;
+}
+
+/// Appends a valid and an invalid state beside the sagas `late` and `stuck`, and checks the lists of sagas.
+async fn states_of_other_sdks_are_read_and_listed(shop: &Shop) {
+    // The Go SDK writes empty maps as null, and the Python SDK's times have a fraction.
+    let foreign = |id: &str, turn| {
+        let steps = [json!({"action": "other", "attempts": 1, "timeout_ms": 1000})];
+        json!({"id": id, "name": "n", "steps": steps, "status": "running", "turn": turn, "results": null,
+               "began_ms": 1.5, "tenant": "a"})
+    };
+    shop.append("go", &foreign("go", json!(0)), "do:other").await;
+    shop.append("bad", &foreign("bad", json!("first")), "do:other").await;
+    assert_eq!(shop.get("go").await.unwrap().other_fields["tenant"], "\"a\"");
+    assert!(shop.get("bad").await.unwrap_err().message().contains("turn: invalid type"));
+    for page_size in [1, 0] {
+        let all = v1::ListSagasRequest { page_size, ..Default::default() };
+        let (ids, warnings) = shop.list(all.clone()).await;
+        assert_eq!(ids, ["late", "stuck", "go"]);
+        assert!(matches!(warnings.as_slice(), [only] if only.contains("turn: ")), "{warnings:?}");
+        assert_eq!(shop.list(v1::ListSagasRequest { unfinished: true, ..all.clone() }).await.0, ["stuck", "go"]);
+        assert_eq!(shop.list(v1::ListSagasRequest { stuck: true, ..all }).await.0, ["stuck"]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

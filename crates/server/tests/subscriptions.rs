@@ -110,28 +110,7 @@ async fn subscription_lifecycle_from_creation_to_deletion() {
     let taken = subscribe(&address, subscription("billing", "films"), None).await.unwrap_err();
     assert_eq!((taken.code(), refusal(&taken).1.as_str()), (Code::AlreadyExists, "SUBSCRIPTION_EXISTS"));
 
-    // An update changes only the fields in its mask, and only if the etag is still current.
-    let labels = BTreeMap::from([("team".to_owned(), "blue".to_owned())]);
-    let wanted = v1::Subscription {
-        labels: labels.clone(),
-        ack_deadline: seconds(60),
-        dead_letter_policy: dead_letters("dead"),
-        ..created.clone()
-    };
-    let changed = change(&address, wanted.clone(), &["labels", "dead_letter_policy"]).await.unwrap();
-    assert_eq!((&changed.labels, changed.ack_deadline), (&labels, seconds(30)));
-    let policy = v1::DeadLetterPolicy { topic: "dead".to_owned(), max_delivery_attempts: Some(5) };
-    assert_eq!(changed.dead_letter_policy, Some(policy));
-    assert_eq!(refusal(&change(&address, wanted, &["labels"]).await.unwrap_err()).1, "ETAG_MISMATCH");
-    assert_eq!(get(&address, "billing").await.unwrap(), changed);
-    // Without a mask, all non-empty fields are updated. An empty field in the mask is reset to its default.
-    let fixed = v1::RetryPolicy { backoff: Some(Backoff::Fixed(Fixed { pause: seconds(5) })) };
-    let wanted = v1::Subscription { retry_policy: Some(fixed.clone()), ..subscription("billing", "") };
-    let changed = change(&address, wanted, &[]).await.unwrap();
-    assert_eq!((changed.retry_policy, &changed.labels), (Some(fixed), &labels));
-    assert!(changed.dead_letter_policy.is_some());
-    let changed = change(&address, subscription("billing", ""), &["retry_policy", "dead_letter_policy"]).await.unwrap();
-    assert_eq!((changed.retry_policy, changed.dead_letter_policy), (created.retry_policy, None));
+    updates_follow_their_mask(&address, &created).await;
 
     // Subscriptions are listed in pages, ordered by name, for all topics or for one.
     for (name, topic) in [("archive", "books"), ("search", "films"), ("zoo", "books")] {
@@ -150,10 +129,40 @@ async fn subscription_lifecycle_from_creation_to_deletion() {
     client.delete_subscription(request).await.unwrap();
     assert_eq!(get(&address, "billing").await.unwrap(), remade, "the same request again, and not another one");
 
-    // Deleting a topic deletes its subscriptions. A dead-letter topic that is in use can't be deleted.
+    deleting_a_topic_deletes_its_subscriptions(&address).await;
+    cluster.stop().await;
+}
+
+async fn updates_follow_their_mask(address: &str, created: &v1::Subscription) {
+    // An update changes only the fields in its mask, and only if the etag is still current.
+    let labels = BTreeMap::from([("team".to_owned(), "blue".to_owned())]);
+    let wanted = v1::Subscription {
+        labels: labels.clone(),
+        ack_deadline: seconds(60),
+        dead_letter_policy: dead_letters("dead"),
+        ..created.clone()
+    };
+    let changed = change(address, wanted.clone(), &["labels", "dead_letter_policy"]).await.unwrap();
+    assert_eq!((&changed.labels, changed.ack_deadline), (&labels, seconds(30)));
+    let policy = v1::DeadLetterPolicy { topic: "dead".to_owned(), max_delivery_attempts: Some(5) };
+    assert_eq!(changed.dead_letter_policy, Some(policy));
+    assert_eq!(refusal(&change(address, wanted, &["labels"]).await.unwrap_err()).1, "ETAG_MISMATCH");
+    assert_eq!(get(address, "billing").await.unwrap(), changed);
+    // Without a mask, all non-empty fields are updated. An empty field in the mask is reset to its default.
+    let fixed = v1::RetryPolicy { backoff: Some(Backoff::Fixed(Fixed { pause: seconds(5) })) };
+    let wanted = v1::Subscription { retry_policy: Some(fixed.clone()), ..subscription("billing", "") };
+    let changed = change(address, wanted, &[]).await.unwrap();
+    assert_eq!((changed.retry_policy, &changed.labels), (Some(fixed), &labels));
+    assert!(changed.dead_letter_policy.is_some());
+    let changed = change(address, subscription("billing", ""), &["retry_policy", "dead_letter_policy"]).await.unwrap();
+    assert_eq!((changed.retry_policy, changed.dead_letter_policy), (created.retry_policy.clone(), None));
+}
+
+/// Also checks that a dead-letter topic can't be deleted while a subscription uses it.
+async fn deleting_a_topic_deletes_its_subscriptions(address: &str) {
     let wanted = v1::Subscription { dead_letter_policy: dead_letters("dead"), ..subscription("zoo", "") };
-    change(&address, wanted, &["dead_letter_policy"]).await.unwrap();
-    let mut topics = nodes::topics(&address).await;
+    change(address, wanted, &["dead_letter_policy"]).await.unwrap();
+    let mut topics = nodes::topics(address).await;
     let mut delete = async |name: &str| {
         topics.delete_topic(v1::DeleteTopicRequest { name: name.to_owned(), ..Default::default() }).await
     };
@@ -165,9 +174,8 @@ async fn subscription_lifecycle_from_creation_to_deletion() {
     delete("books").await.unwrap();
     delete("dead").await.unwrap();
     // After a change through this node, reads from it see all earlier changes.
-    subscribe(&address, subscription("last", "films"), None).await.unwrap();
-    assert_eq!(names(&address, "", 0).await, ["billing", "last", "search"]);
-    cluster.stop().await;
+    subscribe(address, subscription("last", "films"), None).await.unwrap();
+    assert_eq!(names(address, "", 0).await, ["billing", "last", "search"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -251,20 +259,35 @@ async fn creating_a_subscription_fails_while_a_partition_has_no_leader() {
     cluster.stop().await;
 }
 
+/// A valid subscription.
+fn billing() -> v1::Subscription {
+    subscription("billing", "books")
+}
+
+fn with_dead_letters(topic: &str, attempts: u32) -> v1::Subscription {
+    let policy = v1::DeadLetterPolicy { topic: topic.to_owned(), max_delivery_attempts: Some(attempts) };
+    v1::Subscription { dead_letter_policy: Some(policy), ..billing() }
+}
+
+fn with_ack_deadline(seconds: i64, nanos: i32) -> v1::Subscription {
+    v1::Subscription { ack_deadline: Some(prost_types::Duration { seconds, nanos }), ..billing() }
+}
+
+/// Checks an error's reason, field, value and limit, and that the request had no effect.
+fn check(status: &Status, expected: [&str; 4]) {
+    let (_, reason, facts) = refusal(status);
+    let fact = |key: &str| facts.get(key).map_or("", String::as_str);
+    assert_eq!([reason.as_str(), fact("field"), fact("value"), fact("limit")], expected, "{status:?}");
+    assert_eq!(facts["executed"], "no");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_subscriptions_are_refused() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     create(&address, "books", 1).await;
     create(&address, "dead", 1).await;
-    let sound = || subscription("billing", "books");
-    let retry = |backoff| v1::Subscription { retry_policy: Some(v1::RetryPolicy { backoff }), ..sound() };
-    let dying = |topic: &str, attempts| {
-        let policy = v1::DeadLetterPolicy { topic: topic.to_owned(), max_delivery_attempts: Some(attempts) };
-        v1::Subscription { dead_letter_policy: Some(policy), ..sound() }
-    };
-    let acking =
-        |seconds, nanos| v1::Subscription { ack_deadline: Some(prost_types::Duration { seconds, nanos }), ..sound() };
+    let retry = |backoff| v1::Subscription { retry_policy: Some(v1::RetryPolicy { backoff }), ..billing() };
     let many = (0..65).map(|n| (format!("label-{n}"), String::new())).collect::<BTreeMap<_, _>>();
     let linear = |first, step, maximum| Some(Backoff::Linear(Linear { first, step, maximum }));
     // Each case has an invalid subscription, and the reason, field, value and limit of its error.
@@ -275,9 +298,9 @@ async fn invalid_subscriptions_are_refused() {
         (subscription(&"n".repeat(250), "books"), ["INVALID_NAME", "name", "250", "249"]),
         (subscription("billing", ""), ["INVALID_NAME", "topic", "", "249"]),
         (subscription("billing", "films"), ["TOPIC_NOT_FOUND", "topic", "", ""]),
-        (acking(0, 999_000_000), ["INVALID_ARGUMENT", "ack_deadline", "999", "1000"]),
-        (acking(43_200, 1_000_000), ["INVALID_ARGUMENT", "ack_deadline", "43200001", "43200000"]),
-        (acking(-1, 0), ["INVALID_ARGUMENT", "ack_deadline", "-1 s 0 ns", ""]),
+        (with_ack_deadline(0, 999_000_000), ["INVALID_ARGUMENT", "ack_deadline", "999", "1000"]),
+        (with_ack_deadline(43_200, 1_000_000), ["INVALID_ARGUMENT", "ack_deadline", "43200001", "43200000"]),
+        (with_ack_deadline(-1, 0), ["INVALID_ARGUMENT", "ack_deadline", "-1 s 0 ns", ""]),
         (retry(None), ["INVALID_ARGUMENT", "retry_policy.backoff", "", ""]),
         (retry(linear(seconds(1), None, None)), ["INVALID_ARGUMENT", "retry_policy.linear.step", "", ""]),
         (
@@ -288,48 +311,59 @@ async fn invalid_subscriptions_are_refused() {
             retry(Some(Backoff::Fixed(Fixed { pause: seconds(43_201) }))),
             ["INVALID_ARGUMENT", "retry_policy.fixed.pause", "43201000", "43200000"],
         ),
-        (dying("books", 5), ["INVALID_ARGUMENT", "dead_letter_policy.topic", "", ""]),
-        (dying("films", 5), ["TOPIC_NOT_FOUND", "dead_letter_policy.topic", "", ""]),
-        (dying("", 5), ["INVALID_NAME", "dead_letter_policy.topic", "", "249"]),
-        (dying("dead", 0), ["INVALID_ARGUMENT", "dead_letter_policy.max_delivery_attempts", "0", "1"]),
-        (dying("dead", 1_001), ["INVALID_ARGUMENT", "dead_letter_policy.max_delivery_attempts", "1001", "1000"]),
-        (v1::Subscription { labels: many, ..sound() }, ["INVALID_ARGUMENT", "labels", "65", "64"]),
+        (with_dead_letters("books", 5), ["INVALID_ARGUMENT", "dead_letter_policy.topic", "", ""]),
+        (with_dead_letters("films", 5), ["TOPIC_NOT_FOUND", "dead_letter_policy.topic", "", ""]),
+        (with_dead_letters("", 5), ["INVALID_NAME", "dead_letter_policy.topic", "", "249"]),
+        (with_dead_letters("dead", 0), ["INVALID_ARGUMENT", "dead_letter_policy.max_delivery_attempts", "0", "1"]),
+        (
+            with_dead_letters("dead", 1_001),
+            ["INVALID_ARGUMENT", "dead_letter_policy.max_delivery_attempts", "1001", "1000"],
+        ),
+        (v1::Subscription { labels: many, ..billing() }, ["INVALID_ARGUMENT", "labels", "65", "64"]),
     ];
-    let check = |status: &Status, expected: [&str; 4]| {
-        let (_, reason, facts) = refusal(status);
-        let fact = |key: &str| facts.get(key).map_or("", String::as_str);
-        assert_eq!([reason.as_str(), fact("field"), fact("value"), fact("limit")], expected, "{status:?}");
-        assert_eq!(facts["executed"], "no");
-    };
     for (wrong, expected) in cases {
         check(&subscribe(&address, wrong, None).await.unwrap_err(), expected);
     }
-    // Invalid start positions.
+    invalid_starts_and_requests_are_refused(&address).await;
+
+    invalid_updates_and_lookups_are_refused(&address).await;
+
+    // The refused requests changed nothing.
+    assert_eq!(names(&address, "", 0).await, ["billing"]);
+    assert_eq!(get(&address, "billing").await.unwrap().ack_deadline, seconds(30));
+    cluster.stop().await;
+}
+
+async fn invalid_starts_and_requests_are_refused(address: &str) {
     let empty = Some(v1::Position { position: None });
-    check(&subscribe(&address, sound(), empty).await.unwrap_err(), ["INVALID_POSITION", "start", "", ""]);
+    check(&subscribe(address, billing(), empty).await.unwrap_err(), ["INVALID_POSITION", "start", "", ""]);
     let before_1970 = position(Position::Time(prost_types::Timestamp { seconds: -1, nanos: 0 }));
-    let refused = subscribe(&address, sound(), before_1970).await.unwrap_err();
+    let refused = subscribe(address, billing(), before_1970).await.unwrap_err();
     check(&refused, ["INVALID_POSITION", "start.time", "-1 s 0 ns", ""]);
-    let mut client = nodes::subscriptions(&address).await;
+    let mut client = nodes::subscriptions(address).await;
     let request = v1::CreateSubscriptionRequest::default();
     check(&client.create_subscription(request).await.unwrap_err(), ["INVALID_ARGUMENT", "subscription", "", ""]);
     let request =
-        v1::CreateSubscriptionRequest { subscription: Some(sound()), start: None, request_id: "r".repeat(129) };
+        v1::CreateSubscriptionRequest { subscription: Some(billing()), start: None, request_id: "r".repeat(129) };
     check(&client.create_subscription(request).await.unwrap_err(), ["INVALID_ARGUMENT", "request_id", "129", "128"]);
+}
 
-    // Invalid updates and lookups.
-    subscribe(&address, sound(), None).await.unwrap();
-    let refused = change(&address, sound(), &["labels", "topic"]).await.unwrap_err();
+/// Creates the valid subscription `billing` first.
+async fn invalid_updates_and_lookups_are_refused(address: &str) {
+    let mut client = nodes::subscriptions(address).await;
+
+    subscribe(address, billing(), None).await.unwrap();
+    let refused = change(address, billing(), &["labels", "topic"]).await.unwrap_err();
     check(&refused, ["INVALID_ARGUMENT", "update_mask", "topic", ""]);
     check(
-        &change(&address, dying("books", 5), &[]).await.unwrap_err(),
+        &change(address, with_dead_letters("books", 5), &[]).await.unwrap_err(),
         ["INVALID_ARGUMENT", "dead_letter_policy.topic", "", ""],
     );
-    let etag = v1::Subscription { etag: "yesterday".to_owned(), ..acking(2, 0) };
-    check(&change(&address, etag, &[]).await.unwrap_err(), ["INVALID_ARGUMENT", "subscription.etag", "yesterday", ""]);
-    let missing = change(&address, v1::Subscription { name: "nobody".to_owned(), ..acking(2, 0) }, &[]).await;
+    let etag = v1::Subscription { etag: "yesterday".to_owned(), ..with_ack_deadline(2, 0) };
+    check(&change(address, etag, &[]).await.unwrap_err(), ["INVALID_ARGUMENT", "subscription.etag", "yesterday", ""]);
+    let missing = change(address, v1::Subscription { name: "nobody".to_owned(), ..with_ack_deadline(2, 0) }, &[]).await;
     check(&missing.unwrap_err(), ["SUBSCRIPTION_NOT_FOUND", "", "", ""]);
-    check(&get(&address, "nobody").await.unwrap_err(), ["SUBSCRIPTION_NOT_FOUND", "", "", ""]);
+    check(&get(address, "nobody").await.unwrap_err(), ["SUBSCRIPTION_NOT_FOUND", "", "", ""]);
     let mut list = async |topic: &str, page_size, page_token: &str| {
         let topic = topic.to_owned();
         let page_token = page_token.to_owned();
@@ -339,9 +373,4 @@ async fn invalid_subscriptions_are_refused() {
     check(&list("", 1_001, "").await, ["INVALID_ARGUMENT", "page_size", "1001", ""]);
     let (_, reason, facts) = refusal(&list("", 0, "made up").await);
     assert_eq!((reason.as_str(), facts["field"].as_str()), ("INVALID_PAGE_TOKEN", "page_token"));
-
-    // The refused requests changed nothing.
-    assert_eq!(names(&address, "", 0).await, ["billing"]);
-    assert_eq!(get(&address, "billing").await.unwrap().ack_deadline, seconds(30));
-    cluster.stop().await;
 }

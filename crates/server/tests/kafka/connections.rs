@@ -56,18 +56,7 @@ async fn kafka_clients_negotiate_versions_and_pipeline_requests_on_the_native_cl
     create(&address, "orders", 1).await;
     let mut client = connect_to_leader(&cluster, "orders", 0).await;
 
-    // A client that sends too new a version of ApiVersions is told the supported range, and keeps its connection.
-    client.stream().write_all(&frame(18, 99, b"anything")).await.unwrap();
-    let (number, refused) = client.receive_numbered::<ApiVersionsRequest>(0).await.unwrap();
-    let ranges: Vec<_> = refused.api_keys.iter().map(|it| (it.api_key, it.min_version, it.max_version)).collect();
-    assert_eq!((number, refused.error_code, ranges), (7, ErrorCode::UNSUPPORTED_VERSION, vec![(18, 0, 4)]));
-    for version in Api::ApiVersions.versions() {
-        let offered = client.call(version, &ApiVersionsRequest::default()).await.unwrap();
-        assert_eq!((offered.error_code, offered.api_keys.len()), (ErrorCode::NONE, Api::ALL.len()));
-        let features: Vec<_> = offered.finalized_features.iter().map(|it| (&*it.name, it.max_version_level)).collect();
-        let expected = [("group.version", 1), ("transaction.version", 2), ("share.version", 2)];
-        assert!(version < 3 || features == expected, "{features:?}");
-    }
+    versions_are_negotiated(&mut client).await;
 
     // Send more requests than the node's pipeline holds. Every third has `acks=0`, and so gets no response. The final
     // fetch must see the records of all of them.
@@ -116,6 +105,21 @@ async fn kafka_clients_negotiate_versions_and_pipeline_requests_on_the_native_cl
     let _ = waiting.receive::<FetchRequest>(12).await;
     assert_closed(waiting.stream(), "after the response").await;
     assert_closed(idle.stream(), "an idle connection").await;
+}
+
+async fn versions_are_negotiated(client: &mut Kafka) {
+    // A client that sends too new a version of ApiVersions is told the supported range, and keeps its connection.
+    client.stream().write_all(&frame(18, 99, b"anything")).await.unwrap();
+    let (number, refused) = client.receive_numbered::<ApiVersionsRequest>(0).await.unwrap();
+    let ranges: Vec<_> = refused.api_keys.iter().map(|it| (it.api_key, it.min_version, it.max_version)).collect();
+    assert_eq!((number, refused.error_code, ranges), (7, ErrorCode::UNSUPPORTED_VERSION, vec![(18, 0, 4)]));
+    for version in Api::ApiVersions.versions() {
+        let offered = client.call(version, &ApiVersionsRequest::default()).await.unwrap();
+        assert_eq!((offered.error_code, offered.api_keys.len()), (ErrorCode::NONE, Api::ALL.len()));
+        let features: Vec<_> = offered.finalized_features.iter().map(|it| (&*it.name, it.max_version_level)).collect();
+        let expected = [("group.version", 1), ("transaction.version", 2), ("share.version", 2)];
+        assert!(version < 3 || features == expected, "{features:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

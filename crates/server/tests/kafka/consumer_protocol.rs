@@ -84,7 +84,7 @@ async fn send_to_any(cluster: &Cluster, request: &Heartbeat) -> (u64, ConsumerGr
 }
 
 /// Commits an offset in the first partition of `orders`.
-async fn commit(client: &mut Kafka, (group, member): (&str, &str), epoch: i32, committed_offset: i64) -> ErrorCode {
+async fn commit(client: &mut Kafka, group: &str, member: &str, epoch: i32, committed_offset: i64) -> ErrorCode {
     let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
     let request = OffsetCommitRequest {
         group_id: group.to_owned(),
@@ -132,8 +132,8 @@ async fn a_rebalance_continues_at_a_new_coordinator_and_any_node_shows_the_group
     assert_eq!(assigned(&send_to_any(&cluster, &acknowledge("g", &repeated)).await.1), (2, None));
     assert_eq!(assigned(&send_to_any(&cluster, &beat("g", "b", 2)).await.1), (2, None));
     let mut client = connect(&cluster.place(coordinator).client).await;
-    assert_eq!(commit(&mut client, ("g", "a"), 1, 3).await, ErrorCode::STALE_MEMBER_EPOCH);
-    assert_eq!(commit(&mut client, ("g", "a"), 2, 1).await, ErrorCode::NONE);
+    assert_eq!(commit(&mut client, "g", "a", 1, 3).await, ErrorCode::STALE_MEMBER_EPOCH);
+    assert_eq!(commit(&mut client, "g", "a", 2, 1).await, ErrorCode::NONE);
     let describe = ConsumerGroupDescribeRequest { group_ids: vec!["g".to_owned(); 2], ..Default::default() };
     let described = client.call(1, &describe).await.unwrap().groups;
     let [group] = described.as_slice() else { panic!("{described:?}") };
@@ -156,7 +156,12 @@ async fn a_rebalance_continues_at_a_new_coordinator_and_any_node_shows_the_group
     let delete = v1::DeleteConsumerGroupRequest { name: "g".to_owned() };
     assert_eq!(refusal(&groups.delete_consumer_group(delete).await.unwrap_err()).1, "GROUP_NOT_EMPTY");
 
-    // Pages merge the groups of all coordinators.
+    pages_list_the_groups_of_all_coordinators(&mut groups).await;
+    cluster.stop().await;
+}
+
+/// Creates 20 groups beside the group `g`, and lists them all in three pages.
+async fn pages_list_the_groups_of_all_coordinators(groups: &mut ConsumerGroupServiceClient<tonic::transport::Channel>) {
     let mut expected: BTreeSet<String> = (0..20).map(|number| format!("group {number}")).collect();
     for name in &expected {
         eventually("it has a coordinator", async || groups.set_consumer_group_offsets(seek(name)).await.ok()).await;
@@ -172,7 +177,6 @@ async fn a_rebalance_continues_at_a_new_coordinator_and_any_node_shows_the_group
         page_token = page.next_page_token;
     }
     assert_eq!((listed, page_token), (Vec::from_iter(expected), String::new()));
-    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -221,26 +225,31 @@ async fn a_coordinator_checks_heartbeats_follows_topics_and_removes_stalled_memb
         assigned(&client.call(1, &beat("slow", "b", 2)).await.unwrap()).1.filter(|it| !it.is_empty())
     });
     assert_eq!(taken.await, [0, 1]);
-    assert_eq!(commit(&mut client, ("slow", "a"), 1, 1).await, ErrorCode::UNKNOWN_MEMBER_ID);
+    assert_eq!(commit(&mut client, "slow", "a", 1, 1).await, ErrorCode::UNKNOWN_MEMBER_ID);
     grow(&address, "orders", 3).await;
     assert_eq!(assigned(&send(&mut client, &beat("slow", "b", 3)).await), (4, Some(vec![0, 1, 2])));
 
-    // An expression matches only topics that the caller may read, and follows new grants.
-    create(&address, "salaries", 1).await;
-    let admin = close(&address).await;
-    let secret = key(&address, &admin, "clerk").await;
-    grant(&address, &admin, "key:clerk", "reader", "orders").await.unwrap();
-    grant(&address, &admin, "key:clerk", "subscriber", "all").await.unwrap();
-    let mut clerk = connect_with_key(&address, &secret).await;
+    a_pattern_matches_only_readable_topics(&address).await;
+    cluster.stop().await;
+}
+
+/// Closes the cluster. A member's regular expression then matches only the topics that its caller may read, and follows
+/// new grants.
+async fn a_pattern_matches_only_readable_topics(address: &str) {
+    create(address, "salaries", 1).await;
+    let admin = close(address).await;
+    let secret = key(address, &admin, "clerk").await;
+    grant(address, &admin, "key:clerk", "reader", "orders").await.unwrap();
+    grant(address, &admin, "key:clerk", "subscriber", "all").await.unwrap();
+    let mut clerk = connect_with_key(address, &secret).await;
     assert_eq!(send(&mut clerk, &join("slow", "c")).await.error_code, ErrorCode::GROUP_AUTHORIZATION_FAILED);
     let denied = Heartbeat { subscribed_topic_names: Some(vec!["salaries".to_owned()]), ..join("all", "a") };
     assert_eq!(send(&mut clerk, &denied).await.error_code, ErrorCode::TOPIC_AUTHORIZATION_FAILED);
     let all = Heartbeat { subscribed_topic_names: None, subscribed_topic_regex: Some(".*".to_owned()), ..denied };
     assert_eq!(assigned(&send(&mut clerk, &all).await), (1, Some(vec![0, 1, 2])));
-    grant(&address, &admin, "key:clerk", "reader", "salaries").await.unwrap();
+    grant(address, &admin, "key:clerk", "reader", "salaries").await.unwrap();
     let (epoch, partitions) = assigned(&send(&mut clerk, &beat("all", "a", 1)).await);
     assert_eq!((epoch, partitions.map(|it| it.len())), (2, Some(4)));
-    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -267,7 +276,7 @@ async fn a_stalled_group_is_reported_until_its_member_commits() {
     assert_eq!(assigned(&send_to_any(&cluster, &join("g", "a")).await.1), (1, Some(vec![0])));
     let mut client = connect(&address).await;
     for (offset, is_stalled) in [(1, true), (3, false)] {
-        assert_eq!(commit(&mut client, ("g", "a"), 1, offset).await, ErrorCode::NONE);
+        assert_eq!(commit(&mut client, "g", "a", 1, offset).await, ErrorCode::NONE);
         wait_for_finding(&address, "group_stalled", is_stalled).await;
     }
     cluster.stop().await;
@@ -293,7 +302,7 @@ async fn a_group_that_receives_records_without_committing_is_reported_until_its_
         () = publishing => {}
         () = wait_for_finding(&address, "group_without_commit", true) => {}
     }
-    assert_eq!(commit(&mut connect(&address).await, ("g", "a"), 1, 1).await, ErrorCode::NONE);
+    assert_eq!(commit(&mut connect(&address).await, "g", "a", 1, 1).await, ErrorCode::NONE);
     wait_for_finding(&address, "group_without_commit", false).await;
     cluster.stop().await;
 }

@@ -36,7 +36,7 @@ async fn one_node(partitions: u32) -> (Cluster, String, Kafka) {
 }
 
 /// Creates a topic with one partition and one of Kafka's settings.
-async fn create_with(client: &mut Kafka, name: &str, (setting, value): (&str, &str)) {
+async fn create_with(client: &mut Kafka, name: &str, setting: &str, value: &str) {
     let configs = vec![CreatableTopicConfig { name: setting.to_owned(), value: Some(value.to_owned()) }];
     let name = name.to_owned();
     let assignments = Vec::new();
@@ -50,7 +50,7 @@ fn batch(values: &[&str]) -> KafkaBatch {
 }
 
 /// A batch of the idempotent producer with this id and epoch.
-fn sequenced(values: &[&str], (id, epoch, sequence): (i64, i16, i32)) -> KafkaBatch {
+fn sequenced(values: &[&str], id: i64, epoch: i16, sequence: i32) -> KafkaBatch {
     KafkaBatch { producer: Some(KafkaProducer { id, epoch, sequence }), ..batch(values) }
 }
 

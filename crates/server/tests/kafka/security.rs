@@ -30,7 +30,8 @@ type Identity = (CertificateDer<'static>, PrivateKeyDer<'static>);
 /// Connects to `listener` with TLS and without ALPN, as Kafka's clients do. Fetches the cluster's CA from `address`
 /// with the key `admin`, and waits until the node has its certificate.
 async fn connect_securely(
-    (address, admin): (&str, &str),
+    address: &str,
+    admin: &str,
     listener: &str,
     identity: Option<Identity>,
 ) -> Client<TlsStream<TcpStream>> {
@@ -67,32 +68,7 @@ async fn a_closed_cluster_serves_only_callers_with_a_valid_key() {
     anonymous.send(12, &metadata_request(&[])).await.unwrap();
     assert_closed(anonymous.stream(), "a connection from before the cluster was closed").await;
 
-    let open_to_all = [Api::ApiVersions, Api::SaslHandshake, Api::SaslAuthenticate];
-    for api in Api::ALL.iter().filter(|api| !open_to_all.contains(api)) {
-        let mut client = connect(&address).await;
-        client.call(3, &ApiVersionsRequest::default()).await.unwrap();
-        // Zeros are a valid body of most requests.
-        let head = [&[0, 0, 0, 104][..], &api.key().to_be_bytes(), &api.versions().start().to_be_bytes()].concat();
-        client.stream().write_all(&[&head[..], &[0; 100]].concat()).await.unwrap();
-        assert_closed(client.stream(), api.name()).await;
-    }
-    let mut client = connect(&address).await;
-    client.stream().write_all(&((64 << 10) + 1_i32).to_be_bytes()).await.unwrap();
-    assert_closed(client.stream(), "a large frame before authentication").await;
-
-    for message in [plain("qk_guessed"), plain(""), plain("a.b.c"), admin.clone()] {
-        let mut client = connect(&address).await;
-        let refused = authenticate(&mut client, "PLAIN", &message).await;
-        assert_eq!(refused.error_code, ErrorCode::SASL_AUTHENTICATION_FAILED);
-        assert!(refused.error_message.is_some_and(|it| it.starts_with("UNAUTHENTICATED: ") && !it.contains("qk_")));
-        assert_closed(client.stream(), "after a failed authentication").await;
-    }
-    let kerberos = SaslHandshakeRequest { mechanism: "GSSAPI".to_owned() };
-    let refused = connect(&address).await.call(1, &kerberos).await.unwrap();
-    assert_eq!(refused.error_code, ErrorCode::UNSUPPORTED_SASL_MECHANISM);
-    assert_eq!(refused.mechanisms, ["PLAIN", "OAUTHBEARER", "SCRAM-SHA-256", "SCRAM-SHA-512"]);
-    let early = SaslAuthenticateRequest { auth_bytes: Bytes::from(plain(&admin)) };
-    assert_eq!(connect(&address).await.call(2, &early).await.unwrap().error_code, ErrorCode::ILLEGAL_SASL_STATE);
+    unauthenticated_requests_are_refused(&address, &admin).await;
 
     // After a handshake of version 0, old clients send their SASL message without a request header. The key ends with a
     // line break, as if it were read from a file.
@@ -107,7 +83,7 @@ async fn a_closed_cluster_serves_only_callers_with_a_valid_key() {
     // A reader sees its own topics, and can't find out whether others exist.
     let secret = key(&address, &admin, "clerk").await;
     grant(&address, &admin, "key:clerk", "reader", "orders").await.unwrap();
-    let mut clerk = connect_securely((&address, &admin), &address, None).await;
+    let mut clerk = connect_securely(&address, &admin, &address, None).await;
     let accepted = authenticate(&mut clerk, "PLAIN", &plain(&secret)).await;
     assert_eq!((accepted.error_code, accepted.session_lifetime_ms), (ErrorCode::NONE, 0));
     let all = MetadataRequest { topics: None, include_topic_authorized_operations: true, ..Default::default() };
@@ -132,6 +108,36 @@ async fn a_closed_cluster_serves_only_callers_with_a_valid_key() {
     let refused = authenticate(&mut connect(&address).await, "PLAIN", &plain(&secret)).await;
     assert!(refused.error_message.is_some_and(|message| message.contains("revoked")));
     cluster.stop().await;
+}
+
+/// Checks requests before an authentication, and authentications that fail. `admin` is a valid key.
+async fn unauthenticated_requests_are_refused(address: &str, admin: &str) {
+    let open_to_all = [Api::ApiVersions, Api::SaslHandshake, Api::SaslAuthenticate];
+    for api in Api::ALL.iter().filter(|api| !open_to_all.contains(api)) {
+        let mut client = connect(address).await;
+        client.call(3, &ApiVersionsRequest::default()).await.unwrap();
+        // Zeros are a valid body of most requests.
+        let head = [&[0, 0, 0, 104][..], &api.key().to_be_bytes(), &api.versions().start().to_be_bytes()].concat();
+        client.stream().write_all(&[&head[..], &[0; 100]].concat()).await.unwrap();
+        assert_closed(client.stream(), api.name()).await;
+    }
+    let mut client = connect(address).await;
+    client.stream().write_all(&((64 << 10) + 1_i32).to_be_bytes()).await.unwrap();
+    assert_closed(client.stream(), "a large frame before authentication").await;
+
+    for message in [plain("qk_guessed"), plain(""), plain("a.b.c"), admin.to_owned()] {
+        let mut client = connect(address).await;
+        let refused = authenticate(&mut client, "PLAIN", &message).await;
+        assert_eq!(refused.error_code, ErrorCode::SASL_AUTHENTICATION_FAILED);
+        assert!(refused.error_message.is_some_and(|it| it.starts_with("UNAUTHENTICATED: ") && !it.contains("qk_")));
+        assert_closed(client.stream(), "after a failed authentication").await;
+    }
+    let kerberos = SaslHandshakeRequest { mechanism: "GSSAPI".to_owned() };
+    let refused = connect(address).await.call(1, &kerberos).await.unwrap();
+    assert_eq!(refused.error_code, ErrorCode::UNSUPPORTED_SASL_MECHANISM);
+    assert_eq!(refused.mechanisms, ["PLAIN", "OAUTHBEARER", "SCRAM-SHA-256", "SCRAM-SHA-512"]);
+    let early = SaslAuthenticateRequest { auth_bytes: Bytes::from(plain(admin)) };
+    assert_eq!(connect(address).await.call(2, &early).await.unwrap().error_code, ErrorCode::ILLEGAL_SASL_STATE);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -186,7 +192,7 @@ async fn oauth_tokens_and_client_certificates_authenticate_kafka_clients() {
     let certificate = CertificateParams::new(["billing.corp".to_owned()]).unwrap().signed_by(&key, &authority).unwrap();
     let identity = || (certificate.der().clone(), PrivateKeyDer::try_from(key.serialize_der()).unwrap());
     for listener in [address.clone(), cluster.nodes[&1].addresses().kafka.clone().unwrap()] {
-        let mut billing = connect_securely((&address, &admin), &listener, Some(identity())).await;
+        let mut billing = connect_securely(&address, &admin, &listener, Some(identity())).await;
         assert_eq!(billing.call(12, &orders).await.unwrap().first_error(), ErrorCode::NONE, "at {listener}");
     }
     cluster.stop().await;

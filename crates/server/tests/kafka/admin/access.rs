@@ -34,7 +34,7 @@ async fn an_owner_of_a_prefix_administers_only_its_topics_and_is_audited() {
     // An existing topic can't be distinguished from a missing one.
     for name in ["other", "absent", "input"] {
         assert_eq!(create(&mut app, topic(name, 1, &[])).await.error_code, DENIED);
-        assert_eq!(alter(&mut app, name, ("segment.ms", SET, "1")).await, DENIED);
+        assert_eq!(alter(&mut app, name, "segment.ms", SET, "1").await, DENIED);
         assert_eq!(grow(&mut app, name, 2, false).await, DENIED);
         assert_eq!(delete(&mut app, Some(name), Uuid::ZERO).await, DENIED);
         assert_eq!(describe(&mut app, TOPIC, name).await.error_code == DENIED, name != "input");
@@ -44,7 +44,7 @@ async fn an_owner_of_a_prefix_administers_only_its_topics_and_is_audited() {
     let directories = app.call(4, &DescribeLogDirsRequest { topics: None }).await.unwrap();
     assert_eq!((directories.error_code, directories.results.len()), (ErrorCode::CLUSTER_AUTHORIZATION_FAILED, 0));
 
-    assert_eq!(alter(&mut app, "counts-changelog", ("segment.ms", SET, "1")).await, ErrorCode::NONE);
+    assert_eq!(alter(&mut app, "counts-changelog", "segment.ms", SET, "1").await, ErrorCode::NONE);
     eventually("the change is in the audit log", async || {
         let request = v1::ReadRequest { topic: "_audit".to_owned(), stop_at_end: true, ..Default::default() };
         let events = texts(&read(&address, with_key(&admin_key, request)).await.ok()?);
@@ -52,7 +52,7 @@ async fn an_owner_of_a_prefix_administers_only_its_topics_and_is_audited() {
         own.find(|event| event.contains("Kafka settings [cleanup.policy=compact segment.ms=1]"))
     })
     .await;
-    assert_eq!(alter(&mut admin, "_audit", ("retention.ms", SET, "1")).await, ErrorCode::INVALID_TOPIC_EXCEPTION);
+    assert_eq!(alter(&mut admin, "_audit", "retention.ms", SET, "1").await, ErrorCode::INVALID_TOPIC_EXCEPTION);
     assert_eq!(delete(&mut admin, Some("_audit"), Uuid::ZERO).await, ErrorCode::INVALID_TOPIC_EXCEPTION);
     cluster.stop().await;
 }

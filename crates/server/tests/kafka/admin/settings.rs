@@ -34,7 +34,7 @@ async fn own_settings(client: &mut Kafka, name: &str) -> Vec<String> {
     own.map(|it| format!("{}={}", it.name, it.value.unwrap())).collect()
 }
 
-fn alteration(name: &str, (setting, config_operation, value): (&str, i8, &str)) -> IncrementalAlterConfigsRequest {
+fn alteration(name: &str, setting: &str, config_operation: i8, value: &str) -> IncrementalAlterConfigsRequest {
     let config =
         incremental::AlterableConfig { name: setting.to_owned(), config_operation, value: Some(value.to_owned()) };
     let resource = incremental::AlterConfigsResource {
@@ -45,8 +45,14 @@ fn alteration(name: &str, (setting, config_operation, value): (&str, i8, &str)) 
     IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false }
 }
 
-pub(in crate::kafka) async fn alter(client: &mut Kafka, name: &str, change: (&str, i8, &str)) -> ErrorCode {
-    client.call(1, &alteration(name, change)).await.unwrap().responses[0].error_code
+pub(in crate::kafka) async fn alter(
+    client: &mut Kafka,
+    name: &str,
+    setting: &str,
+    operation: i8,
+    value: &str,
+) -> ErrorCode {
+    client.call(1, &alteration(name, setting, operation, value)).await.unwrap().responses[0].error_code
 }
 
 async fn native(address: &str, name: &str) -> v1::Topic {
@@ -102,7 +108,7 @@ async fn topic_settings_changed_through_either_protocol_are_seen_through_the_oth
     assert_eq!(own_settings(client, "t").await, ["retention.ms=90000", "segment.ms=5"]);
 
     // The policy `compact` suspends the retention. The topic remembers it, and applies it again once `delete` is added.
-    assert_eq!(alter(client, "t", ("cleanup.policy", SET, "compact")).await, ErrorCode::NONE);
+    assert_eq!(alter(client, "t", "cleanup.policy", SET, "compact").await, ErrorCode::NONE);
     assert_eq!(age_seconds(&address, "t").await, None);
     assert_eq!(native(&address, "t").await.kafka_settings.keys().collect::<Vec<_>>(), ["cleanup.policy", "segment.ms"]);
     assert_eq!(set_age(&address, "t", 1).await, Err("retention".to_owned()));
@@ -110,16 +116,28 @@ async fn topic_settings_changed_through_either_protocol_are_seen_through_the_oth
     let urgent = v1::Message { priority: 1, ..keyed("k") };
     assert_eq!(publish(&address, "t", None, urgent).await, Err("INVALID_ARGUMENT".to_owned()));
     assert_eq!(publish(&address, "t", None, keyed("k")).await, Ok(0));
-    assert_eq!(alter(client, "t", ("cleanup.policy", APPEND, "delete")).await, ErrorCode::NONE);
+    assert_eq!(alter(client, "t", "cleanup.policy", APPEND, "delete").await, ErrorCode::NONE);
     assert_eq!(age_seconds(&address, "t").await, Some(90));
 
-    let validation =
-        IncrementalAlterConfigsRequest { validate_only: true, ..alteration("t", ("segment.ms", SET, "6")) };
+    let validation = IncrementalAlterConfigsRequest { validate_only: true, ..alteration("t", "segment.ms", SET, "6") };
     assert_eq!(client.call(0, &validation).await.unwrap().responses[0].error_code, ErrorCode::NONE);
-    assert_eq!(alter(client, "t", ("retention.ms", DELETE, "ignored")).await, ErrorCode::NONE);
+    assert_eq!(alter(client, "t", "retention.ms", DELETE, "ignored").await, ErrorCode::NONE);
     assert_eq!(own_settings(client, "t").await, ["cleanup.policy=compact,delete", "segment.ms=5"]);
 
-    // AlterConfigs resets what it doesn't name.
+    alter_configs_resets_other_settings(client, &address).await;
+
+    // Concurrent changes of different settings all take effect.
+    let names = ["flush.ms", "segment.jitter.ms", "segment.ms", "delete.retention.ms"];
+    let changes = names.map(async |name| alter(&mut connect_to(&cluster, 1).await, "t", name, SET, "7").await);
+    assert_eq!(join_all(changes).await, [ErrorCode::NONE; 4]);
+    assert_eq!(own_settings(client, "t").await.len(), 5);
+
+    broker_settings_are_described(client, &address).await;
+    cluster.stop().await;
+}
+
+/// Unlike its incremental form, `AlterConfigs` resets every setting that the request doesn't name.
+async fn alter_configs_resets_other_settings(client: &mut Kafka, address: &str) {
     let config =
         alter_configs_request::AlterableConfig { name: "max.message.bytes".to_owned(), value: Some("9".to_owned()) };
     let resource = |resource_type, name: &str| alter_configs_request::AlterConfigsResource {
@@ -132,14 +150,10 @@ async fn topic_settings_changed_through_either_protocol_are_seen_through_the_oth
     let expected = [ErrorCode::NONE, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, ErrorCode::INVALID_REQUEST];
     assert_eq!(Vec::from_iter(responses.iter().map(|it| it.error_code)), expected);
     assert_eq!(own_settings(client, "t").await, ["max.message.bytes=9"]);
-    assert_eq!(native(&address, "t").await.max_message_bytes, 9);
+    assert_eq!(native(address, "t").await.max_message_bytes, 9);
+}
 
-    // Concurrent changes of different settings all take effect.
-    let names = ["flush.ms", "segment.jitter.ms", "segment.ms", "delete.retention.ms"];
-    let changes = names.map(async |name| alter(&mut connect_to(&cluster, 1).await, "t", (name, SET, "7")).await);
-    assert_eq!(join_all(changes).await, [ErrorCode::NONE; 4]);
-    assert_eq!(own_settings(client, "t").await.len(), 5);
-
+async fn broker_settings_are_described(client: &mut Kafka, address: &str) {
     let broker = describe(client, BROKER, "1").await.configs;
     assert!(broker.iter().all(|it| it.read_only));
     let broker: BTreeMap<_, _> = broker.into_iter().map(|it| (it.name, it.value.unwrap())).collect();
@@ -152,7 +166,6 @@ async fn topic_settings_changed_through_either_protocol_are_seen_through_the_oth
     ] {
         assert_eq!(describe(client, resource_type, name).await.error_code, code, "{name}");
     }
-    cluster.stop().await;
 }
 
 #[tokio::test]
@@ -179,8 +192,8 @@ async fn a_murmur2_topic_places_keys_like_java_and_refuses_other_placements() {
     let response = format!("{:?}", responses.unwrap().into_inner().message().await);
     assert!(response.contains("places ordering keys with murmur2"), "{response}");
 
-    assert_eq!(alter(client, "m", ("partitioner", SET, "murmur2")).await, ErrorCode::NONE);
-    assert_eq!(alter(client, "m", ("partitioner", DELETE, "")).await, ErrorCode::INVALID_CONFIG);
+    assert_eq!(alter(client, "m", "partitioner", SET, "murmur2").await, ErrorCode::NONE);
+    assert_eq!(alter(client, "m", "partitioner", DELETE, "").await, ErrorCode::INVALID_CONFIG);
     assert_eq!(grow(client, "m", 11, false).await, ErrorCode::INVALID_PARTITIONS);
     cluster.stop().await;
 }

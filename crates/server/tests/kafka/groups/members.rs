@@ -57,14 +57,7 @@ async fn two_members_rebalance_and_leave_and_admin_requests_show_each_state_of_t
     assert_eq!(one.call(5, &leader.sync(&[&leader, &second])).await.unwrap().assignment, leader.id);
     assert_eq!(two.receive::<SyncGroupRequest>(5).await.unwrap().assignment, second.id);
 
-    let group = one.call(5, &describe("billing")).await.unwrap().groups.remove(0);
-    assert_eq!((&*group.group_state, &*group.protocol_data, group.authorized_operations), ("Stable", "range", 328));
-    let clerk = group.members.iter().find(|member| member.client_id == "clerk").unwrap();
-    assert_eq!((&*clerk.client_host, &*clerk.member_assignment), ("/127.0.0.1", second.id.as_bytes()));
-    let filtered = |state: &str| ListGroupsRequest { states_filter: vec![state.to_owned()], ..Default::default() };
-    assert_eq!(listed(&mut one, &filtered("STABLE")).await.len(), 1);
-    assert_eq!(listed(&mut one, &filtered("Empty")).await.len(), 0);
-    assert_eq!(delete(&mut one, "billing").await, ErrorCode::NON_EMPTY_GROUP);
+    stable_group_is_described_and_not_deleted(&mut one, &second).await;
 
     let identity = |id: &str| MemberIdentity { member_id: id.to_owned(), ..Default::default() };
     let members = vec![identity(&leader.id), identity("nobody"), identity(&second.id)];
@@ -83,6 +76,18 @@ async fn two_members_rebalance_and_leave_and_admin_requests_show_each_state_of_t
     assert_eq!(all.iter().map(|topic| topic.name.as_str()).collect::<Vec<_>>(), ["orders"]);
     assert_ne!(metadata(&mut one, &["_quorate.groups"]).await.first_error(), ErrorCode::NONE);
     cluster.stop().await;
+}
+
+/// `one` is the first member's connection. `second` is the member with the client id `clerk`.
+async fn stable_group_is_described_and_not_deleted(one: &mut Kafka, second: &Member) {
+    let group = one.call(5, &describe("billing")).await.unwrap().groups.remove(0);
+    assert_eq!((&*group.group_state, &*group.protocol_data, group.authorized_operations), ("Stable", "range", 328));
+    let clerk = group.members.iter().find(|member| member.client_id == "clerk").unwrap();
+    assert_eq!((&*clerk.client_host, &*clerk.member_assignment), ("/127.0.0.1", second.id.as_bytes()));
+    let filtered = |state: &str| ListGroupsRequest { states_filter: vec![state.to_owned()], ..Default::default() };
+    assert_eq!(listed(one, &filtered("STABLE")).await.len(), 1);
+    assert_eq!(listed(one, &filtered("Empty")).await.len(), 0);
+    assert_eq!(delete(one, "billing").await, ErrorCode::NON_EMPTY_GROUP);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -75,28 +75,38 @@ async fn offsets_are_committed_fetched_and_deleted_per_partition() {
     assert_eq!(unknown.error_code, ErrorCode::GROUP_ID_NOT_FOUND);
     assert_eq!(committed(&mut client, "billing").await, ["orders/0=3"]);
 
-    // A topic that is created again has no offsets.
-    assert_eq!(codes(&mut client, 8, &member.commit(&[("refunds", 0, 9)])).await, [ErrorCode::NONE]);
+    a_recreated_topic_has_no_offsets(&mut client, &address, &member).await;
+
+    permissions_are_checked_per_group_and_topic(&mut client, &address, &member).await;
+    cluster.stop().await;
+}
+
+async fn a_recreated_topic_has_no_offsets(client: &mut Kafka, address: &str, member: &Member) {
+    assert_eq!(codes(client, 8, &member.commit(&[("refunds", 0, 9)])).await, [ErrorCode::NONE]);
     let request = v1::DeleteTopicRequest { name: "refunds".to_owned(), ..Default::default() };
-    topics(&address).await.delete_topic(request).await.unwrap();
-    create(&address, "refunds", 1).await;
-    assert_eq!(committed(&mut client, "billing").await, ["orders/0=3"]);
+    topics(address).await.delete_topic(request).await.unwrap();
+    create(address, "refunds", 1).await;
+    assert_eq!(committed(client, "billing").await, ["orders/0=3"]);
     let named = client.call(7, &fetch_offsets("billing", &[("refunds", 0)])).await.unwrap();
     assert_eq!(named.topics[0].partitions[0].committed_offset, -1);
+}
 
-    // In a closed cluster, groups and topics are refused one by one.
-    assert_eq!(codes(&mut client, 8, &Member::outsider("app-2").commit(&[("refunds", 0, 1)])).await, [ErrorCode::NONE]);
-    let admin = close(&address).await;
-    let secret = key(&address, &admin, "clerk").await;
-    grant(&address, &admin, "key:clerk", "subscriber", "app-*").await.unwrap();
-    grant(&address, &admin, "key:clerk", "reader", "orders").await.unwrap();
-    let mut clerk = connect_with_key(&address, &secret).await;
+/// Closes the cluster, and checks that each group and each topic of a request is allowed or refused separately.
+async fn permissions_are_checked_per_group_and_topic(client: &mut Kafka, address: &str, member: &Member) {
+    let outsider = Member::outsider("billing");
+
+    assert_eq!(codes(client, 8, &Member::outsider("app-2").commit(&[("refunds", 0, 1)])).await, [ErrorCode::NONE]);
+    let admin = close(address).await;
+    let secret = key(address, &admin, "clerk").await;
+    grant(address, &admin, "key:clerk", "subscriber", "app-*").await.unwrap();
+    grant(address, &admin, "key:clerk", "reader", "orders").await.unwrap();
+    let mut clerk = connect_with_key(address, &secret).await;
     let refused = [
         clerk.call(2, &find("billing")).await.unwrap().first_error(),
         clerk.call(9, &outsider.join()).await.unwrap().first_error(),
         clerk.call(4, &member.heartbeat()).await.unwrap().first_error(),
         clerk.call(5, &member.sync(&[])).await.unwrap().first_error(),
-        clerk.call(8, &member.commit(&all[..1])).await.unwrap().first_error(),
+        clerk.call(8, &member.commit(&[("orders", 0, 7)])).await.unwrap().first_error(),
         clerk.call(7, &fetch_offsets("billing", &[])).await.unwrap().first_error(),
         clerk.call(5, &describe("billing")).await.unwrap().first_error(),
         clerk.call(0, &delete_offsets("app-2", &["orders"])).await.unwrap().first_error(),
@@ -110,7 +120,6 @@ async fn offsets_are_committed_fetched_and_deleted_per_partition() {
     assert_eq!(clerk.call(7, &fetch_offsets("app-2", &[("refunds", 0)])).await.unwrap().first_error(), denied);
     let listed = clerk.call(4, &ListGroupsRequest::default()).await.unwrap().groups;
     assert_eq!(listed.iter().map(|it| (&*it.group_id, &*it.protocol_type)).collect::<Vec<_>>(), [("app-2", "")]);
-    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -20,7 +20,7 @@ const BACK_OFF: Duration = Duration::from_millis(2);
 async fn produce_some(client: &mut Kafka, next: &mut i32) -> io::Result<()> {
     let sequences = *next..*next + 5;
     for sequence in sequences.clone() {
-        let bytes = sequenced(&[&sequence.to_string()], (7, 0, sequence)).encode();
+        let bytes = sequenced(&[&sequence.to_string()], 7, 0, sequence).encode();
         client.send(11, &ProduceRequest { timeout_ms: 2_000, ..produce_request("orders", [(0, bytes)]) }).await?;
     }
     for sequence in sequences {
@@ -73,20 +73,7 @@ async fn followers_name_the_leader_and_a_new_leader_has_each_record_once() {
 
     let addresses: Vec<String> = cluster.places.iter().map(|place| place.client.clone()).collect();
     let (progress, mut acknowledged) = tokio::sync::watch::channel(0);
-    let producing = tokio::spawn(async move {
-        let mut next = 0;
-        let mut addresses = addresses.iter().cycle();
-        loop {
-            if let Ok(mut client) = connect_at_end(addresses.next().unwrap(), next).await {
-                while produce_some(&mut client, &mut next).await.is_ok() {
-                    if progress.send(next).is_err() {
-                        return next;
-                    }
-                }
-            }
-            tokio::time::sleep(BACK_OFF).await;
-        }
-    });
+    let producing = tokio::spawn(produce_while_watched(addresses, progress));
     for _ in 0..2 {
         let node = leader(&cluster, "orders", 0).await;
         let wanted = *acknowledged.borrow() + 20;
@@ -107,4 +94,21 @@ async fn followers_name_the_leader_and_a_new_leader_has_each_record_once() {
     });
     assert_eq!(shown(&data.await), (0..records).map(|nth| format!("{nth}:{nth}")).collect::<Vec<_>>());
     cluster.stop().await;
+}
+
+/// Produces at whichever node leads, and sends the number of acknowledged records to `progress`. Returns that number
+/// once the receiver is dropped.
+async fn produce_while_watched(addresses: Vec<String>, progress: tokio::sync::watch::Sender<i32>) -> i32 {
+    let mut next = 0;
+    let mut addresses = addresses.iter().cycle();
+    loop {
+        if let Ok(mut client) = connect_at_end(addresses.next().unwrap(), next).await {
+            while produce_some(&mut client, &mut next).await.is_ok() {
+                if progress.send(next).is_err() {
+                    return next;
+                }
+            }
+        }
+        tokio::time::sleep(BACK_OFF).await;
+    }
 }

@@ -86,7 +86,7 @@ async fn offsets_are_found_by_timestamps_in_any_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_records_are_gone_for_all_readers_and_leave_the_disk() {
     let (mut cluster, address, mut client) = one_node(1).await;
-    create_with(&mut client, "endless", ("retention.ms", "-1")).await;
+    create_with(&mut client, "endless", "retention.ms", "-1").await;
     subscribe(&address, "billing", "endless").await;
     produce(&mut client, "endless", &batch(&["a", "b", "c"])).await.unwrap();
     produce(&mut client, "endless", &batch(&["d", "e", "f"])).await.unwrap();

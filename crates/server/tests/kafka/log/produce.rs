@@ -25,7 +25,7 @@ async fn pipelined_batches_are_appended_once_and_in_order() {
     let id = first.producer_id;
 
     for sequence in 0..40 {
-        let bytes = sequenced(&[&sequence.to_string()], (id, 0, sequence)).encode();
+        let bytes = sequenced(&[&sequence.to_string()], id, 0, sequence).encode();
         client.send(11, &produce_request("orders", (0..3).map(|index| (index, bytes.clone())))).await.unwrap();
     }
     for offset in 0..40 {
@@ -41,7 +41,12 @@ async fn pipelined_batches_are_appended_once_and_in_order() {
         ((id, 0, 40), Err(ErrorCode::INVALID_PRODUCER_EPOCH)),
         ((second.producer_id, 0, 77), Ok(41)),
     ] {
-        assert_eq!(produce(&mut client, "orders", &sequenced(&["x"], producer)).await, expected, "{producer:?}");
+        let (id, epoch, sequence) = producer;
+        assert_eq!(
+            produce(&mut client, "orders", &sequenced(&["x"], id, epoch, sequence)).await,
+            expected,
+            "{producer:?}"
+        );
     }
 
     let unanswered = ProduceRequest { acks: 0, ..produce_request("orders", [(0, batch(&["last"]).encode())]) };
@@ -54,8 +59,8 @@ async fn pipelined_batches_are_appended_once_and_in_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_producers_second_batch_is_refused_until_its_refused_first_batch_is_stored() {
     let (cluster, address, mut client) = one_node(1).await;
-    let first = sequenced(&["first"], (7, 0, 0));
-    let second = sequenced(&["second"], (7, 0, 1));
+    let first = sequenced(&["first"], 7, 0, 0);
+    let second = sequenced(&["second"], 7, 0, 1);
     assert_eq!(produce(&mut client, "late", &first).await, Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
     nodes::create(&address, "late", 1).await;
     assert_eq!(produce(&mut client, "late", &second).await, Err(ErrorCode::NOT_ENOUGH_REPLICAS));
@@ -71,7 +76,7 @@ async fn a_bad_batch_fails_alone_and_with_kafkas_code() {
     let mut flipped = good.to_vec();
     *flipped.last_mut().unwrap() ^= 1;
     let large = KafkaBatch { compression: Compression::Lz4, ..KafkaBatch::of([KafkaRecord::of(vec![0; 17 << 20])]) };
-    let transactional = KafkaBatch { is_transactional: true, ..sequenced(&["x"], (1, 0, 0)) };
+    let transactional = KafkaBatch { is_transactional: true, ..sequenced(&["x"], 1, 0, 0) };
     let cases = [
         (0, Bytes::from(flipped), ErrorCode::CORRUPT_MESSAGE),
         (0, Bytes::new(), ErrorCode::CORRUPT_MESSAGE),
@@ -114,12 +119,12 @@ async fn a_bad_batch_fails_alone_and_with_kafkas_code() {
 #[tokio::test(flavor = "multi_thread")]
 async fn topic_settings_apply_to_batches() {
     let (cluster, _, mut client) = one_node(1).await;
-    create_with(&mut client, "table", ("cleanup.policy", "compact")).await;
+    create_with(&mut client, "table", "cleanup.policy", "compact").await;
     assert_eq!(produce(&mut client, "table", &batch(&["no key"])).await, Err(ErrorCode::INVALID_RECORD));
     assert_eq!(produce(&mut client, "table", &KafkaBatch::of([KafkaRecord::of("x").keyed("key")])).await, Ok(0));
     assert_eq!(delete_records(&mut client, "table", 1).await, Err(ErrorCode::POLICY_VIOLATION));
 
-    create_with(&mut client, "stamped", ("message.timestamp.type", "LogAppendTime")).await;
+    create_with(&mut client, "stamped", "message.timestamp.type", "LogAppendTime").await;
     let old = KafkaBatch::of([KafkaRecord::of("x").at(5)]).encode();
     let time_ms = produce_as(&mut client, 11, &produce_request("stamped", [(0, old.clone())])).await.log_append_time_ms;
     assert!(time_ms > 5 && batches(&fetch(&mut client, "stamped", 0).await)[0].has_append_time);
@@ -140,8 +145,8 @@ async fn each_operation_needs_its_permission_and_records_name_their_publisher() 
     }
     let [publisher, reader, owner] = &mut clients[..] else { panic!() };
     let denied = ErrorCode::TOPIC_AUTHORIZATION_FAILED;
-    assert_eq!(produce(publisher, "orders", &sequenced(&["a"], (7, 0, 0))).await, Ok(0));
-    assert_eq!(produce(owner, "orders", &sequenced(&["b"], (7, 0, 0))).await, Ok(1), "ids are tracked per caller");
+    assert_eq!(produce(publisher, "orders", &sequenced(&["a"], 7, 0, 0)).await, Ok(0));
+    assert_eq!(produce(owner, "orders", &sequenced(&["b"], 7, 0, 0)).await, Ok(1), "ids are tracked per caller");
     assert_eq!(produce(reader, "orders", &batch(&["c"])).await, Err(denied));
     assert_eq!(fetch(publisher, "orders", 0).await.error_code, denied);
     assert_eq!(fetch(reader, "_audit", 0).await.error_code, denied);

@@ -90,8 +90,8 @@ async fn a_share_group_setting_changes_its_subscription_or_is_refused_with_its_n
         let (code, message) = configure(&mut client, GROUP, &[(name, value)]).await;
         assert!(code == ErrorCode::INVALID_CONFIG && message.contains(name) && message.contains(expected), "{message}");
     }
-    let enable = ("errors.deadletterqueue.group.enable", 0, "true");
-    assert_eq!(crate::kafka::admin::settings::alter(&mut client, "failed", enable).await, ErrorCode::NONE);
+    let enable = "errors.deadletterqueue.group.enable";
+    assert_eq!(crate::kafka::admin::settings::alter(&mut client, "failed", enable, 0, "true").await, ErrorCode::NONE);
     for (setting, topic) in [
         (("share.delivery.count.limit", "9"), "workers.jobs.dlq"),
         (("errors.deadletterqueue.topic.name", "failed"), "failed"),

@@ -70,21 +70,7 @@ async fn a_transaction_commits_or_aborts_its_records_and_its_group_offsets_toget
     assert_eq!(stable_offset(client).await, Err(ErrorCode::UNSTABLE_OFFSET_COMMIT));
     assert_eq!(fetched(client, "orders", true).await, (vec![], 0, 1));
 
-    let describe = DescribeTransactionsRequest { transactional_ids: vec!["old".to_owned(), "other".to_owned()] };
-    let described = client.call(0, &describe).await.unwrap().transaction_states;
-    let topics: Vec<_> = described[0].topics.iter().map(|it| it.topic.as_str()).collect();
-    assert_eq!((described[0].transaction_state.as_str(), topics), ("Ongoing", vec!["invoices", "orders"]));
-    assert_ne!(described[1].error_code, ErrorCode::NONE);
-    let list = ListTransactionsRequest { state_filters: vec!["Ongoing".into(), "Odd".into()], ..Default::default() };
-    let listed = client.call(1, &list).await.unwrap();
-    assert_eq!(
-        (listed.transaction_states[0].producer_id, listed.unknown_state_filters),
-        (old.id, vec!["Odd".to_owned()])
-    );
-    let topics = vec![TopicRequest { name: "orders".to_owned(), partition_indexes: vec![0] }];
-    let producers = client.call(0, &DescribeProducersRequest { topics }).await.unwrap();
-    let producer = &producers.topics[0].partitions[0].active_producers[0];
-    assert_eq!((producer.producer_id, producer.current_txn_start_offset, producer.last_sequence), (old.id, 0, 0));
+    open_transaction_is_described(client, &old).await;
 
     assert_eq!((old.end(client, true).await, old.end(client, true).await), (Ok(()), Ok(())));
     assert_eq!(old.end(client, false).await, Err(ErrorCode::INVALID_TXN_STATE));
@@ -113,6 +99,25 @@ async fn a_transaction_commits_or_aborts_its_records_and_its_group_offsets_toget
     assert_eq!(fetched(client, "orders", true).await, (vec!["0:a".to_owned(), "4:f".to_owned()], 5, 5));
     assert_eq!(fetched(client, "orders", false).await.0, ["0:a", "1:c", "2:d", "3:e", "4:f"]);
     cluster.stop().await;
+}
+
+/// Checks what the admin requests show of the open transaction of the producer `old`.
+async fn open_transaction_is_described(client: &mut Kafka, old: &Writer) {
+    let describe = DescribeTransactionsRequest { transactional_ids: vec!["old".to_owned(), "other".to_owned()] };
+    let described = client.call(0, &describe).await.unwrap().transaction_states;
+    let topics: Vec<_> = described[0].topics.iter().map(|it| it.topic.as_str()).collect();
+    assert_eq!((described[0].transaction_state.as_str(), topics), ("Ongoing", vec!["invoices", "orders"]));
+    assert_ne!(described[1].error_code, ErrorCode::NONE);
+    let list = ListTransactionsRequest { state_filters: vec!["Ongoing".into(), "Odd".into()], ..Default::default() };
+    let listed = client.call(1, &list).await.unwrap();
+    assert_eq!(
+        (listed.transaction_states[0].producer_id, listed.unknown_state_filters),
+        (old.id, vec!["Odd".to_owned()])
+    );
+    let topics = vec![TopicRequest { name: "orders".to_owned(), partition_indexes: vec![0] }];
+    let producers = client.call(0, &DescribeProducersRequest { topics }).await.unwrap();
+    let producer = &producers.topics[0].partitions[0].active_producers[0];
+    assert_eq!((producer.producer_id, producer.current_txn_start_offset, producer.last_sequence), (old.id, 0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
