@@ -7,8 +7,8 @@
 //! | `engine` | the state that a node keeps for the feature. It never sees a `Session` |
 //! | `convert` | conversions from and to the messages of `quorate.v1` |
 //!
-//! A feature that has only operations is flat. The folders below `features` may import a feature's `engine`, and
-//! nothing else of the feature.
+//! A feature that has only operations needs none of these modules. The broker's layers below `features` may import a
+//! feature's `engine`, and nothing else of the feature.
 
 pub(crate) mod backup;
 pub(crate) mod blobs;

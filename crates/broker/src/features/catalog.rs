@@ -1,5 +1,7 @@
-//! Operations for front ends whose protocol has a resource model of its own. They keep what only their protocol knows
-//! about a resource as a document of the catalog.
+//! Operations for front ends whose protocol has a resource model of its own, such as Google's Pub/Sub API.
+//!
+//! The catalog is a part of the cluster map that stores opaque documents by kind and name. A front end keeps in such a
+//! document the properties of a resource that only its protocol knows.
 
 use std::sync::Arc;
 
@@ -23,7 +25,8 @@ use crate::platform::error::ApiError;
 use crate::session::Session;
 
 impl Session {
-    /// The roles that are granted on exactly this name, if the caller may change or see them.
+    /// The roles that are granted on exactly this name, each with its holder. The list is empty unless the caller may
+    /// change or see those grants.
     #[must_use]
     pub fn roles_on(&self, name: &str) -> Vec<(Role, Identity)> {
         let map = self.cluster.map.current();
@@ -37,8 +40,9 @@ impl Session {
         roles
     }
 
-    /// Writes or deletes a document together with its topic or subscription, and returns a map that includes the
-    /// change. `controls` changes those of the subscription. A new subscription of a queue also gets unhandled jobs.
+    /// Writes or deletes a document together with its topic or subscription, and returns a cluster map that includes
+    /// the change. `controls` changes the subscription's controls, such as its pause. A new subscription of a queue
+    /// also gets the jobs that no other subscription has handled.
     pub fn change_catalog(
         &self,
         command: CatalogCommand,
@@ -48,7 +52,8 @@ impl Session {
         self.change_catalog_with_detail(command, controls, None, deadline)
     }
 
-    /// Like [`Session::change_catalog`]. `detail` describes a change without `controls` in the audit log.
+    /// Like [`Session::change_catalog`], with a `detail` that describes the change in the audit log. Pass no `controls`
+    /// together with a `detail`: a command can carry only one of the two.
     pub(crate) fn change_catalog_with_detail(
         &self,
         mut command: CatalogCommand,
@@ -69,6 +74,7 @@ impl Session {
                     &expected,
                 ));
             }
+
             let topic = match &command.change {
                 Some(ResourceChange::CreateSubscription(new)) => Some(new.topic),
                 _ => None,
@@ -80,6 +86,7 @@ impl Session {
                 Some(ResourceChange::CreateTopic(topic)) => created = Some(topic.name.clone()),
                 _ => {}
             }
+
             Box::pin(self.apply_grants(&mut command, deadline)).await?;
             let subscription = command.name.clone();
             let settings = topic.map(|topic| self.default_start(topic)).unwrap_or_default();
@@ -90,6 +97,7 @@ impl Session {
             let MetaReply::Updated { version } = self.change(&command, deadline).await? else {
                 return Err(ApiError::unexpected_reply());
             };
+
             let unapplied = || ApiError::expired_while("the change is committed, but this node hasn't applied it yet");
             let map = self.cluster.map.reaching(version, deadline).await.ok_or_else(unapplied)?;
             if let Some(topic) = created.and_then(|name| map.topic(name.as_str())) {
@@ -124,7 +132,7 @@ impl Session {
         })
     }
 
-    /// Whether this node leads the metadata group, for work that one node of the cluster should do.
+    /// Whether this node leads the metadata's Raft group. Work that only one node of the cluster should do runs there.
     #[must_use]
     pub fn leads_metadata(&self) -> bool {
         let metadata = self.cluster.router.groups().get(GroupId::METADATA);
@@ -143,12 +151,14 @@ impl Session {
     }
 }
 
-/// Schemas need the permissions of a topic with their name, snapshots those of a subscription.
+/// Adds the permissions that a change of the catalog needs. A schema needs the permissions of a topic with the same
+/// name, and a snapshot needs those of a subscription with the same name.
 fn catalog_needs(needs: &mut Needs<'_>, map: &ClusterMap, command: &CatalogCommand) {
     let on_topic = |needs: &mut Needs<'_>, permission, topic: TopicId| match map.topic_by_id(topic) {
         Some(topic) => needs.on(permission, topic.name.as_str()),
         None => needs.on_topic(permission, topic.get()),
     };
+
     match &command.change {
         Some(ResourceChange::CreateTopic(new)) => needs.on(P::TopicsCreate, new.name.as_str()),
         Some(ResourceChange::UpdateTopic(change)) => topic_change_needs(needs, map, change),

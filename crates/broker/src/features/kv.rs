@@ -1,4 +1,5 @@
-//! `KeyValueService`: the last event of each stream, in a topic that is keyed and compacted.
+//! `KeyValueService`. A store is a topic that is keyed and compacted. Each key is an event stream in that topic, and
+//! the stream's last event is the key's value.
 
 mod list;
 mod watch;
@@ -72,7 +73,8 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::DeleteValueResponse, ApiError> {
         let v1::DeleteValueRequest { store, key, expected_revision, request_id } = request;
-        // While the storage quota is used up, a tombstone is written only for a key that has a value to free.
+        // A tombstone takes space too. So while the storage quota is used up, one is written only if the key has a
+        // value, whose space compaction can then free.
         if ["", ANY_VERSION, NO_VERSION].contains(&expected_revision.as_str()) && self.is_storage_full(&store).await? {
             let get = v1::GetValueRequest { store: store.clone(), key: key.clone() };
             match self.handle_get_value(get, deadline).await {
@@ -156,7 +158,8 @@ fn check_key(key: &str) -> Result<(), ApiError> {
     Err(ApiError::new(Reason::InvalidOrderingKey, text).with("field", &"key"))
 }
 
-/// A record as a value or a deletion. Kafka's producers may have written a key that isn't text.
+/// Converts a record to a value or a deletion. The key is converted lossily, because a Kafka producer may have written
+/// one that isn't UTF-8.
 fn entry(partition: PartitionId, offset: Offset, record: Record) -> v1::KeyValue {
     let deleted = is_tombstone(&record);
     v1::KeyValue {

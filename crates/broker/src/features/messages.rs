@@ -26,7 +26,8 @@ use crate::routing::router::Routing;
 use crate::session::Session;
 use crate::session::operations::unary_operations;
 
-/// How often a deletion asks again whether a rewrite has freed the partition's ranges.
+/// A partition remembers only a limited number of deleted ranges, until a rewrite of its log removes their messages. A
+/// deletion that is refused for that limit is tried again at this interval.
 const RANGES_POLL: std::time::Duration = std::time::Duration::from_millis(250);
 
 unary_operations! {
@@ -87,6 +88,7 @@ impl Session {
             return Err(ApiError::invalid(Reason::InvalidArgument, "message_ids", &texts.len(), &expected)
                 .with("limit", &DELETIONS_MAX));
         }
+
         let mut asked: BTreeMap<PartitionId, Vec<Range<Offset>>> = BTreeMap::new();
         for (position, text) in texts.iter().enumerate() {
             let id = message_id(text, &format!("message_ids[{position}]"))?;
@@ -94,6 +96,8 @@ impl Session {
             let end = id.offset.checked_add(1).unwrap_or(id.offset);
             asked.entry(id.partition_id()).or_default().push(id.offset..end);
         }
+
+        // The id of a topic or partition that doesn't exist counts as absent.
         let mut work = Vec::new();
         for (id, ranges) in asked {
             match self.cluster.partition(id.topic, id.index).await {
@@ -105,6 +109,7 @@ impl Session {
                 Err(error) => return Err(error),
             }
         }
+
         let mut topics = BTreeMap::<&str, usize>::new();
         for (partition, ranges) in &work {
             *topics.entry(partition.topic.as_str()).or_default() += ranges.len();
@@ -112,6 +117,7 @@ impl Session {
         for (topic, count) in topics {
             self.audit("messages.delete", topic, format!("{count} messages"), deadline).await?;
         }
+
         let deleted = self.delete_all(work, deadline).await?;
         Ok(v1::DeleteMessagesResponse { deleted, absent: (texts.len() as u64).saturating_sub(deleted) })
     }
@@ -129,7 +135,7 @@ impl Session {
         let whole = before.map_or(Ok(Start::Latest), |before| convert::start(before, "before"))?;
         let targets = targets(Partition::all(&topic)?, Some(whole), partitions, "before")?;
         let work = stream::iter(targets).map(|(partition, start)| async move {
-            // Includes the messages that wait behind an open Kafka transaction.
+            // The end of the log here includes the messages that are hidden behind an open Kafka transaction.
             let end = self.cluster.offset_within(&partition, start, "before", true, deadline).await?;
             Ok::<_, ApiError>((partition, vec![Offset::ZERO..end]))
         });
@@ -170,7 +176,8 @@ impl Session {
         } else {
             PartitionCommand::Delete { ranges }.encode()
         };
-        // A rewrite frees the ranges. In a small partition that takes about a second.
+        // If the partition has too many deleted ranges, wait for a rewrite of its log to free them. In a small
+        // partition that takes about a second.
         let is_freed = level >= CLEANUP_LEVEL;
         let wait_end = deadline.within(deadline.remaining() / 2);
         loop {

@@ -1,4 +1,5 @@
-//! Fetches the summaries by which routes judge the health of their destinations.
+//! Fetches the summaries of the subscriptions that read a route's destination topics. A route with the setting
+//! `SkipUnhealthy` judges the health of its destinations by those summaries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -21,7 +21,7 @@ impl Broker {
         self.render_node_metrics() + &crate::delivery::dispatch::metrics::render(&self.dispatch).await + &groups
     }
 
-    /// The metrics without the series that are collected from subscriptions.
+    /// The node's metrics, without the series of single subscriptions and consumer groups, which are slow to collect.
     pub(crate) fn render_node_metrics(&self) -> String {
         let Cluster { metrics, router, map, env, config, .. } = &*self.cluster;
         metrics.observe_process();
@@ -82,7 +82,7 @@ impl Broker {
         }
     }
 
-    /// Adds the node's uptime and processors to metrics.
+    /// Wraps rendered metrics in a response, together with the node's uptime and its number of processors.
     pub(crate) fn with_uptime(&self, metrics: String) -> v1::GetMetricsResponse {
         v1::GetMetricsResponse {
             metrics,

@@ -1,8 +1,8 @@
 //! Samples the partitions that this node leads, for its
 //! [`SampleHistory`](crate::features::diagnostics::engine::history::SampleHistory) and its forecasts.
 //!
-//! Rates come from replicated counters. They are read in every replica, so that a new leader knows their earlier
-//! values.
+//! Rates are the differences of replicated counters between two samples. Followers read the counters too, so that a
+//! node that becomes the leader knows their earlier values.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,28 +25,31 @@ use crate::routing::losses;
 use crate::routing::status::offsets;
 use crate::session::broker::Broker;
 
-/// The time between baselines.
+/// The time between two [`Baseline`]s.
 const BASELINE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The time that one sample may spend on counting backlogs, which may read the log. The next sample continues there.
+/// The time that one sample may spend on counting backlogs, which may read the log. The next sample continues with the
+/// backlogs that are left.
 const COUNTING_TIME: Duration = Duration::from_millis(250);
 
-/// Backlogs that are counted concurrently.
+/// The number of backlogs that are counted concurrently.
 const COUNTED_AT_ONCE: usize = 16;
 
-/// Totals that only grow.
+/// The counters of this node's replicas at one moment. They only grow. A [`Pair`] is a partition's Raft group and a
+/// subscription.
 struct Counters {
     read_at: Instant,
     map: Arc<ClusterMap>,
     end_offsets: BTreeMap<GroupId, u64>,
-    settled: BTreeMap<Pair, Settled>,
+    settled: BTreeMap<Pair, SettledTotals>,
     lost: BTreeMap<Pair, u64>,
     routed: BTreeMap<(SubscriptionId, TopicId), u64>,
+    /// A histogram of appends: their number, by the upper limit of their latency in microseconds.
     appends: BTreeMap<u64, u64>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Settled {
+struct SettledTotals {
     acknowledged: u64,
     dead_lettered: u64,
     returned: u64,
@@ -61,7 +64,7 @@ struct SampledBacklog {
     first_offset: u64,
 }
 
-/// The last count of each pair that this node leads.
+/// The last count of each subscription's backlog, in each partition that this node leads.
 #[derive(Default)]
 struct Backlogs {
     counted: BTreeMap<Pair, SampledBacklog>,
@@ -83,7 +86,8 @@ pub(crate) fn start(tasks: &Background, broker: &Arc<Broker>) {
     });
 }
 
-/// Samples are taken at multiples of their period.
+/// The time until the next multiple of [`SAMPLE_MS`]. All nodes sample at such times, so that their samples can be
+/// merged.
 fn until_next_sample(broker: &Broker) -> Duration {
     Duration::from_millis(SAMPLE_MS - broker.diagnostics.samples.now_ms() % SAMPLE_MS)
 }
@@ -108,7 +112,8 @@ async fn take_sample(broker: &Broker, sampler: &mut Sampler) -> Next {
     }
     losses::send(&broker.cluster, &filtered).await;
 
-    // A node without a map would take all topics for new ones.
+    // Counters that were read before the first cluster map arrived are dropped. Compared with them, every topic would
+    // look new, and all its messages would count as just published.
     *previous = Some(now).filter(|now| now.map.version > 0);
     Next::after(until_next_sample(broker))
 }
@@ -156,7 +161,7 @@ impl Counters {
                     lost.insert((group.id(), subscription.id), tally.lost);
                     let acknowledged = tally.acknowledged;
                     let dead_lettered = tally.dead_lettered;
-                    let totals = Settled { acknowledged, dead_lettered, returned: tally.returned };
+                    let totals = SettledTotals { acknowledged, dead_lettered, returned: tally.returned };
                     settled.insert((group.id(), subscription.id), totals);
                 }
             });
@@ -166,7 +171,8 @@ impl Counters {
         Self { read_at: Instant::now(), map, end_offsets, settled, lost, routed, appends }
     }
 
-    /// Records what retention has removed since the previous sample. Returns the filtered pairs with a new loss.
+    /// Records the messages that subscriptions have lost to retention since the previous sample. Returns the pairs with
+    /// a new loss whose subscription has a filter.
     fn add_losses(&self, earlier: Option<&Self>, cluster: &Cluster, backlogs: &Backlogs) -> Vec<Pair> {
         let losses = &cluster.forecasts.losses;
         let mut filtered = Vec::new();
@@ -177,10 +183,11 @@ impl Counters {
             let has_filter = subscription.is_some_and(|it| !it.filter.is_empty());
             let is_loss = *lost > before && (!has_filter || backlogs.may_have_matched(cluster, pair, before));
             if let Some(now) = cluster.retention_of(pair.0).filter(|_| is_loss) {
-                // If the retention has just changed, the stricter one has caused the loss.
+                // If the retention has just changed, the stricter of the old and the new setting has caused the loss.
                 let topic = earlier.zip(subscription).and_then(|(earlier, it)| earlier.map.topic_by_id(it.topic));
                 let retention = topic.map(|it| it.retention).filter(|it| !now.is_stricter_than(it)).unwrap_or(now);
-                // A new leader may have heard of these messages already, and must not report more than were ever lost.
+                // The previous leader may have reported these messages to this node already. The minimum keeps the
+                // recent losses from exceeding the total.
                 losses.set(*pair, losses.recent(pair).saturating_add(lost - before).min(*lost), retention);
                 filtered.extend(has_filter.then_some(*pair));
             }
@@ -189,15 +196,18 @@ impl Counters {
         filtered
     }
 
+    /// Computes the rates between the `earlier` counters and these, for the partitions that this node leads.
     fn since(&self, earlier: &Self, cluster: &Cluster, backlogs: &Backlogs) -> Measurement {
         let seconds = self.read_at.duration_since(earlier.read_at).as_secs_f64().max(0.001);
         let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
         let mut measured = Measurement::default();
+
         for (group, end) in self.end_offsets.iter().filter(|(group, _)| leads(cluster, **group)) {
             let Some(topic) = self.map.partition(*group).and_then(|(it, _)| self.map.topic_by_id(it.topic)) else {
                 continue;
             };
-            // A new partition or subscription counts from zero. A new replica of an old one counts from now.
+            // Without an earlier value, a new partition or subscription counts from zero. For a new replica of an old
+            // partition, the rate is zero in this sample.
             let unknown = if earlier.map.partition(*group).is_none() { 0 } else { *end };
             let published = rate(*end, earlier.end_offsets.get(group).copied().unwrap_or(unknown));
             let numbers = Numbers { published, ..Numbers::default() };
@@ -205,12 +215,13 @@ impl Counters {
             if !topic.name.is_of_system() {
                 measured.total.add(&numbers);
             }
+
             for subscription in self.map.subscriptions_of(topic.id) {
                 let pair = (*group, subscription.id);
                 let now = self.settled.get(&pair).copied().unwrap_or_default();
                 let is_new = earlier.map.subscription_by_id(subscription.id).is_none();
                 let before =
-                    earlier.settled.get(&pair).copied().unwrap_or(if is_new { Settled::default() } else { now });
+                    earlier.settled.get(&pair).copied().unwrap_or(if is_new { SettledTotals::default() } else { now });
                 let SampledBacklog { backlog, in_flight, .. } =
                     backlogs.counted.get(&pair).copied().unwrap_or_default();
                 let numbers = Numbers {
@@ -221,7 +232,8 @@ impl Counters {
                     in_flight,
                 };
                 measured.resources.entry(Resource::Subscription(subscription.id)).or_default().add(&numbers);
-                // The backlog of a redrive's subscription is dead letters.
+                // The backlog of a redrive's subscription consists of dead letters, which no consumer is expected to
+                // take.
                 if !topic.name.is_of_system() && !is_redrive(subscription.name.as_str()) {
                     measured.total.add(&numbers);
                 }
@@ -230,10 +242,13 @@ impl Counters {
                 }
             }
         }
+
         for (pair, total) in &self.routed {
             measured.routed.insert(*pair, rate(*total, earlier.routed.get(pair).copied().unwrap_or(0)));
         }
-        // The bucket below one that has grown is kept, because it holds the lower limit.
+
+        // Only the buckets of the histogram that have grown are stored. The bucket below each of them is kept too,
+        // because its upper limit is the lower limit that a quantile's interpolation needs.
         let grown = |(limit, count): (&u64, &u64)| (*limit, count - earlier.appends.get(limit).unwrap_or(&0));
         let buckets: Vec<(u64, u64)> = self.appends.iter().map(grown).collect();
         let is_needed = |index: &usize| buckets[*index..].iter().take(2).any(|(_, count)| *count > 0);
@@ -243,8 +258,9 @@ impl Counters {
 }
 
 impl Backlogs {
-    /// Whether retention may have removed a message that the filter matches, since `lost` messages were lost. Only the
-    /// leader evaluates filters.
+    /// Whether retention may have removed a message that matches the subscription's filter, since the subscription's
+    /// counter of lost messages had the value `lost`. Always `false` on a follower, because only the leader evaluates
+    /// filters.
     fn may_have_matched(&self, cluster: &Cluster, pair: &Pair, lost: u64) -> bool {
         let group = cluster.router.groups().get(pair.0).filter(|group| group.leadership().is_self);
         let counted = self.counted.get(pair).filter(|it| it.lost <= lost);
@@ -258,6 +274,7 @@ impl Backlogs {
         broker.cluster.forecasts.subscriptions.retain(|pair| pairs.binary_search(pair).is_ok());
         let leadership = |group| Some(broker.cluster.router.groups().get(group)?.leadership());
         broker.dispatch.lane_blocks.retain(|group| leadership(group).filter(|it| it.is_self).map(|it| it.term));
+
         let done = self.next.take().map_or(0, |next| pairs.partition_point(|pair| *pair < next));
         pairs.rotate_left(done);
         let until = Instant::now() + COUNTING_TIME;
@@ -278,7 +295,7 @@ async fn count_one(broker: &Broker, map: &ClusterMap, pair: Pair) -> Option<(Pai
     let (partition, _) = map.partition(pair.0)?;
     let start = map.subscription_by_id(pair.1)?.start_of(partition.index);
     let status = broker.dispatch.status(&group, partition, pair.1, start).await;
-    // A mirror has no consumers.
+    // A topic that is being imported, such as a mirror, has no consumers, so a forecast would mean nothing.
     if let Some(sample) = status.sample.as_ref().filter(|_| !map.is_importing(partition.topic)) {
         broker.cluster.forecasts.subscriptions.add(pair, sample, broker.cluster.retention_of(pair.0)?);
     }

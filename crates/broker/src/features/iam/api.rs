@@ -37,7 +37,7 @@ const INVITATION_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
 const PASSWORD_BYTES_MAX: usize = 1_024;
 
-/// Length of the fingerprint of a key.
+/// The length of a key's fingerprint, which identifies the key without revealing its secret.
 const FINGERPRINT_BYTES: usize = 8;
 
 unary_operations! {
@@ -94,7 +94,7 @@ impl Session {
         Ok(())
     }
 
-    /// Waits until a node has this version of the cluster map.
+    /// Waits until a node has this version of the cluster map, or is no longer up.
     async fn known_by(&self, node: NodeId, version: u64) {
         while self.cluster.is_up(node) {
             let status = status_of(&self.cluster, node).await;
@@ -115,7 +115,7 @@ impl Session {
         let name = KeyName::parse(&name)?;
         let secret = new_secret(KEY_PREFIX)?;
         let key = ApiKey { hash: hash(&secret), created_ms: self.cluster.env.wall_clock_ms(), request_id };
-        let shown = shown(&name, &key, None);
+        let shown = key_to_wire(&name, &key, None);
         self.change_access(AccessChange::AddKey { name, key }, deadline).await?;
         Ok(v1::CreateKeyResponse { key: Some(shown), secret })
     }
@@ -226,7 +226,8 @@ impl Session {
             caller => vec![parsed("caller", caller)?],
         };
         let mut known = identities.iter().filter(|caller| map.access.is_known(caller));
-        let allowed = known.find_map(|it| map.access.allows(it, permission, name).map(|grant| granted(it, grant)));
+        let allowed =
+            known.find_map(|it| map.access.allows(it, permission, name).map(|grant| grant_to_wire(it, grant)));
         Ok(v1::TestPermissionResponse { allowed_by: allowed })
     }
 
@@ -235,7 +236,7 @@ impl Session {
         let identities = caller.identities(&map);
         let grants = identities
             .iter()
-            .flat_map(|it| map.access.grants.get(it).into_iter().flatten().map(|one| granted(it, one)));
+            .flat_map(|it| map.access.grants.get(it).into_iter().flatten().map(|one| grant_to_wire(it, one)));
         v1::WhoAmIResponse {
             grants: grants.collect(),
             mode: mode(map.access.mode).into(),
@@ -243,16 +244,18 @@ impl Session {
         }
     }
 
-    /// The keys and grants that the caller may change, or all of them if the caller may view all.
+    /// The keys and grants that the caller may change, or all keys and grants if the caller has `access.get`.
     fn visible_access(&self, caller: &Caller) -> v1::GetAccessResponse {
         let map = self.cluster.map.current();
         let sees_all = caller.may(&map, Permission::AccessGet, "");
         let sees = |name: &str| sees_all || caller.may(&map, Permission::AccessGrant, name);
         let users = map.access.users();
         let keys = map.access.keys.iter().filter(|(name, _)| sees(name.as_str()));
-        let keys = keys.flat_map(|(name, keys)| keys.iter().map(|key| shown(name, key, users.get(&key.hash).copied())));
+        let keys =
+            keys.flat_map(|(name, keys)| keys.iter().map(|key| key_to_wire(name, key, users.get(&key.hash).copied())));
         let grants = map.access.grants.iter().flat_map(|(caller, grants)| grants.iter().map(move |one| (caller, one)));
-        let grants = grants.filter(|(_, one)| sees(one.pattern.as_str())).map(|(caller, one)| granted(caller, one));
+        let grants =
+            grants.filter(|(_, one)| sees(one.pattern.as_str())).map(|(caller, one)| grant_to_wire(caller, one));
         let certificates = &map.access.certificates;
         let (quotas, quota_use) = if sees_all { self.broker.access.quotas.show(&map) } else { Default::default() };
         let uncertified = map.nodes.keys().filter(|node| !certificates.has(**node));
@@ -268,12 +271,12 @@ impl Session {
     }
 }
 
-fn shown(name: &KeyName, key: &ApiKey, user: Option<&String>) -> v1::Key {
+fn key_to_wire(name: &KeyName, key: &ApiKey, user: Option<&String>) -> v1::Key {
     let scram_user = user.cloned().unwrap_or_default();
     v1::Key { name: name.to_string(), fingerprint: key.hash.fingerprint(), created_ms: key.created_ms, scram_user }
 }
 
-fn granted(caller: &Identity, grant: &Grant) -> v1::Grant {
+fn grant_to_wire(caller: &Identity, grant: &Grant) -> v1::Grant {
     v1::Grant { caller: caller.to_string(), role: grant.role.to_string(), pattern: grant.pattern.to_string() }
 }
 
@@ -320,7 +323,8 @@ impl Session {
     ) -> Result<v1::RevokeKeyResponse, ApiError> {
         let v1::RevokeKeyRequest { name, fingerprint } = request;
         let name = KeyName::parse(&name)?;
-        // A pasted key stands for its fingerprint. Neither it nor a part of it may reach the log.
+        // A user may pass the key's secret in place of its fingerprint. It is converted here, because no part of a
+        // secret may reach the Raft log.
         let fingerprint =
             if fingerprint.starts_with(KEY_PREFIX) { hash(fingerprint.trim()).fingerprint() } else { fingerprint };
         if fingerprint.len() > FINGERPRINT_BYTES {
@@ -380,7 +384,8 @@ impl Session {
                 return Err(invalid(&format!("quota.{field}"), &limit.to_string(), why));
             }
             if resource.is_count() && limit == 0 && self.cluster.map.current().writable_level() < OWNERS_LEVEL {
-                // There is none to remove yet.
+                // Zero removes a limit. Below this feature level, no limit of this kind can exist, so there is nothing
+                // to remove.
                 continue;
             }
             limits.push((resource, limit));

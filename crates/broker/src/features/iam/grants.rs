@@ -1,4 +1,7 @@
-//! Ends what a snapshot or a schema binding got by a grant, once that grant is revoked (ADR 0111).
+//! Ties snapshots and schema bindings to the grant that allowed them (ADR 0111).
+//!
+//! A snapshot may keep the messages of another team's topic, and a topic may be bound to another team's schema. Such a
+//! link stops working once the grant to read that topic or schema is revoked.
 
 use prost::Message;
 use quorate_model::access::Permission as P;
@@ -27,7 +30,7 @@ pub(crate) fn bound_to<'a>(
 }
 
 impl Session {
-    /// Whether a topic enforces a schema, and its owners may still read that.
+    /// Whether any topic enforces this schema. A topic whose owners may no longer read the schema doesn't count.
     #[must_use]
     pub fn is_schema_enforced(&self, schema: &Schema) -> bool {
         let map = self.cluster.map.current();
@@ -37,7 +40,8 @@ impl Session {
     /// Checks that a schema may be deleted.
     ///
     /// # Errors
-    /// If a topic enforces it. The caller may not see that topic, so it isn't named.
+    /// Fails if a topic enforces the schema. The error doesn't name the topic, because the caller may not be allowed to
+    /// see it.
     pub fn check_schema_unenforced(&self, name: &str, schema: &Schema) -> Result<(), ApiError> {
         if !self.is_schema_enforced(schema) {
             return Ok(());
@@ -52,8 +56,9 @@ impl Session {
         is_binding_revoked(&self.cluster.map.current(), topic, binding)
     }
 
-    /// Prepares a change of the catalog: records the grant that a new link depends on, or keeps a schema's change from
-    /// the topics that may no longer see it.
+    /// Prepares a change of the catalog. For a new snapshot or schema binding, this records in the document which grant
+    /// it depends on. Before a schema changes, this detaches the topics whose owners may no longer read the schema, so
+    /// that they don't see the change.
     pub(crate) async fn apply_grants(&self, command: &mut CatalogCommand, deadline: Deadline) -> Result<(), ApiError> {
         let map = self.cluster.map.current();
         let name = command.name.as_str();
@@ -62,6 +67,7 @@ impl Session {
             let readers = dependency(&map, &self.caller.identities(&map), managed, read);
             id.map(|id| id.get()).zip(readers).unwrap_or_default()
         };
+
         match (command.kind, &mut command.bytes, command.owner) {
             (Kind::Schema, ..) => self.separate_revoked_topics(&map, name, deadline).await?,
             (Kind::Snapshot, Some(bytes), Some(Owner::Topic(topic))) if command.expected.is_none() => {
@@ -77,7 +83,9 @@ impl Session {
                 let Ok(mut settings) = TopicSettings::decode(&bytes[..]) else { return Ok(()) };
                 if let Some(binding) = settings.schema.as_mut().filter(|binding| present.as_ref() != Some(binding)) {
                     let schema = binding.name.clone();
-                    // A change of the encoding names no schema, and would otherwise renew a revoked binding.
+                    // A request that changes only the binding's encoding names no schema, so nothing has checked yet
+                    // that the caller may read the schema. Without this check, the request would renew a revoked
+                    // binding.
                     if present.is_some_and(|it| it.granted_in != 0) {
                         self.require(&|needs| needs.on(P::TopicsGet, &schema)).await?;
                     }
@@ -91,12 +99,14 @@ impl Session {
         Ok(())
     }
 
-    /// Before a schema changes, binds each topic whose owners may no longer read it to a copy under the topic's name.
+    /// Before a schema changes, gives each topic whose owners may no longer read the schema a copy of its own. If the
+    /// catalog has no room for a copy, the topic stays bound to the revisions that exist now.
     async fn separate_revoked_topics(&self, map: &ClusterMap, name: &str, deadline: Deadline) -> Result<(), ApiError> {
         let Some(schema) = Schema::load(map, name)? else { return Ok(()) };
         let revoked =
             Vec::from_iter(bound_to(map, &schema).filter(|(topic, _, it)| is_binding_revoked(map, topic, it)));
-        // The copies are nobody's request, so they must leave room for those of others.
+        // No user has asked for the copies, so they leave a quarter of the catalog's limit to the schemas that users
+        // create.
         let limit = SharedLimit::SchemaBytes.total(map.writable_level()) / 4 * 3;
         let mut room = limit.saturating_sub(map.catalog.bytes());
         for (topic, settings, binding) in revoked {
@@ -122,7 +132,7 @@ impl Session {
     }
 }
 
-/// The name and the content of a topic's own copy of a schema: the revisions that it accepts.
+/// The name and the content of a topic's own copy of a schema. The copy has only the revisions that the topic accepts.
 fn copy_for(topic: &str, schema: &Schema, binding: &SchemaBinding) -> (String, Schema) {
     const STEM_BYTES_MAX: usize = 220;
     let id = xxhash_rust::xxh3::xxh3_64_with_seed(topic.as_bytes(), schema.id);

@@ -24,18 +24,19 @@ use crate::session::operations::unary_operations;
 const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: u32 = 1_000;
 
-/// The most empty partitions that one call skips.
+/// The most partitions that one call reads while it finds only empty ones.
 const PARTITIONS_PER_PAGE: u32 = 16;
 
-/// The width of a key's place in a token. A truncated token would otherwise end the list early.
+/// The number of hexadecimal digits of [`KeyPlace::place`] in a page token. It is fixed, so that a truncated token is
+/// refused instead of ending the list early.
 const PLACE_DIGITS: usize = 32;
 
-/// The position at which a list continues.
+/// A page token: the position at which a list continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Token {
-    /// After a key of the partition, or at its beginning.
+    /// The list continues after a key of the partition, or with `None` at the partition's beginning.
     ByKey(PartitionId, Option<KeyPlace>),
-    /// At a message, in a list by revision, or in one that began below feature level 5.
+    /// The list continues at this message. Used for a list by revision, and for one that began below feature level 5.
     ByOffset(MessageId),
 }
 
@@ -60,7 +61,8 @@ impl Token {
         Some(Self::ByKey(MessageId::parse(id).ok()?.partition_id(), Some(KeyPlace { order, place })))
     }
 
-    /// Whether the token continues a partition in the order of its index, and so not in that of revisions.
+    /// Whether the token continues a partition in the order of its index of keys. A list by revision can't use such a
+    /// token.
     fn follows_key(self) -> bool {
         matches!(self, Self::ByKey(_, Some(_)))
     }

@@ -1,4 +1,5 @@
-//! `WatchValues`: reads each partition to its end, reports that, and then follows them all.
+//! `WatchValues`: reads each partition of a store to its end, tells the client that it has caught up, and then streams
+//! the new changes of all partitions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,6 +58,7 @@ impl Session {
         let decoder = self.cluster.reads.decoder();
         let reads = self.reads().for_stream(None);
         let start = if request.only_new { Start::Latest } else { Start::Earliest };
+
         let open = |(partition, position): (Partition, Option<WatchPosition>)| {
             let cluster = Arc::clone(&self.cluster);
             let prefix = Arc::clone(&prefix);
@@ -80,10 +82,13 @@ impl Session {
                 })
             }
         };
+
         let partitions = Partition::all(&topic)?.into_iter().zip(positions);
         let watches: Vec<Watch> = stream::iter(partitions).map(open).buffered(PEER_CALLS_AT_ONCE).try_collect().await?;
         let first =
             v1::WatchValuesResponse { positions: watches.iter().map(|it| it.position).collect(), ..Default::default() };
+
+        // The client is told that it has caught up only when the last partition has.
         let mut behind = watches.len();
         let responses = stream::select_all(watches.into_iter().map(Watch::responses)).map_ok(move |mut response| {
             behind -= usize::from(response.caught_up);
@@ -94,7 +99,8 @@ impl Session {
     }
 }
 
-/// The position of each partition, by index; `None` for all if the watch is new.
+/// Validates the positions from which a client resumes, and orders them by partition. For a new watch, which sends no
+/// positions, each partition gets `None`.
 fn checked(mut positions: Vec<WatchPosition>, topic: &TopicState) -> Result<Vec<Option<WatchPosition>>, ApiError> {
     let count = topic.partition_count();
     if positions.is_empty() {
@@ -129,7 +135,8 @@ async fn first_position(
     })
 }
 
-/// Identifies a partition's log. A restore keeps the topic's id, but has another group or another cluster.
+/// A hash that identifies a partition's log, so that a position isn't applied to a restored copy. A restore keeps the
+/// topic's id, but it has another Raft group or another cluster id.
 fn history(cluster: &Cluster, partition: &Partition) -> u64 {
     let cluster_id = cluster.map.current().id.unwrap_or_default();
     xxh3_64(format!("{cluster_id}/{}", partition.group).as_bytes()).max(1)
@@ -155,7 +162,8 @@ async fn open(
 }
 
 impl Watch {
-    /// The partition's responses. One of them has `caught_up`.
+    /// The partition's responses. Exactly one of them has `caught_up` set: the one that marks the end of the first
+    /// read.
     fn responses(self) -> Responses {
         let steps = stream::try_unfold(self, |mut watch| async move {
             let (responses, memory) = watch.step().await?;
@@ -193,11 +201,13 @@ impl Watch {
                 stored.end_offset()
             }
         };
+
         self.position.next_offset = next.max(from).get();
         if changes.is_empty() && !caught_up && self.reported.elapsed() < POSITION_PAUSE {
             return Ok((Vec::new(), None));
         }
         self.reported = Instant::now();
+
         // Each response has a position of its own, so that a resumed watch repeats no change.
         let offsets: Vec<Offset> = changes.iter().map(|(offset, _)| *offset).collect();
         let entries = changes.into_iter().map(|(offset, record)| entry(self.partition.id, offset, record));

@@ -13,7 +13,7 @@ use quorate_model::{Offset, Reason, Record, SubscriptionInfo, SubscriptionName, 
 use quorate_proto::internal::fetch_statuses_request::Message;
 use quorate_proto::v1;
 
-use super::status::{Asked, First};
+use super::status::{LeaderAction, StatusQuery};
 use crate::delivery::consumers::states::described;
 use crate::log::convert::packing::encoded_bytes;
 use crate::log::convert::{self, paging};
@@ -31,11 +31,12 @@ use crate::session::operations::unary_operations;
 /// Distinguishes page tokens from arbitrary strings.
 const TOKEN_PREFIX: &str = "at:";
 
-/// How often a page is read, if retention overtakes the reads. A start that is out of range fails each time.
+/// The most attempts to read a page, if retention removes messages during the read. A start that is out of range causes
+/// the same error, and fails in each attempt.
 const ATTEMPTS_MAX: u32 = 3;
 
 /// The criteria that messages must match.
-struct Wanted {
+struct Criteria {
     /// The request's filter, and that of its subscription.
     filters: Vec<Filter>,
     ordering_key: String,
@@ -44,9 +45,9 @@ struct Wanted {
 }
 
 /// A message as a page holds it.
-struct Listed {
+struct ListedMessage {
     message: v1::ReceivedMessage,
-    /// The fields from which the leader derives its state.
+    /// The fields from which the partition's leader derives the message's state in a subscription.
     described: Message,
 }
 
@@ -96,7 +97,7 @@ impl Session {
         if resume.is_some_and(|(index, _)| partitions.iter().all(|partition| partition.id.index != index)) {
             return Err(paging::invalid_token(&request.page_token));
         }
-        let wanted = Wanted {
+        let wanted = Criteria {
             filters: [
                 Filter::optional(&request.filter)?,
                 Filter::optional(subscription.as_ref().map_or("", |it| &it.filter))?,
@@ -144,8 +145,9 @@ impl Session {
             for (index, positions) in by_partition {
                 let partition = self.cluster.partition(topic.id, index).await?;
                 let messages = positions.iter().map(|position| described[*position].1).collect();
-                let asked = Asked { partition, subscription: Arc::clone(&subscription), messages, is_own_task: false };
-                let found = self.statuses(&asked, First::Nothing, deadline).await?;
+                let asked =
+                    StatusQuery { partition, subscription: Arc::clone(&subscription), messages, is_own_task: false };
+                let found = self.statuses(&asked, LeaderAction::Nothing, deadline).await?;
                 for (position, status) in positions.into_iter().zip(found) {
                     statuses[position] = status;
                 }
@@ -211,7 +213,7 @@ impl Session {
     }
 }
 
-impl Wanted {
+impl Criteria {
     async fn includes(&self, partition: &Partition, offset: Offset, record: &Record) -> bool {
         let key = self.ordering_key.is_empty() || record.ordering_key == self.ordering_key.as_bytes();
         let time = self.before_ms.is_none_or(|before_ms| record.timestamp_ms < before_ms);
@@ -222,12 +224,15 @@ impl Wanted {
         matches
     }
 
-    fn listed(&self, partition: &Partition, offset: Offset, record: Record) -> Listed {
-        // A slice would keep its whole batch in memory.
+    fn listed(&self, partition: &Partition, offset: Offset, record: Record) -> ListedMessage {
+        // The data is copied, because a slice would keep its whole batch in memory.
         let data = if self.without_data { Bytes::new() } else { Bytes::copy_from_slice(&record.data) };
         let described = described(offset, &record, true);
         let record = Record { data, ..record };
-        Listed { message: convert::received_message(partition.topic.as_str(), partition.id, offset, record), described }
+        ListedMessage {
+            message: convert::received_message(partition.topic.as_str(), partition.id, offset, record),
+            described,
+        }
     }
 }
 
@@ -237,7 +242,7 @@ impl Page {
         &mut self,
         Fetch { start, mut content, .. }: Fetch,
         partition: &Partition,
-        wanted: &Wanted,
+        wanted: &Criteria,
         decoder: &Decoder,
     ) -> Result<Option<Offset>, ApiError> {
         while let Some(fetched) = content.try_next().await? {
@@ -262,7 +267,7 @@ impl Page {
     }
 
     /// Adds a message, unless it would make the page too large. The first message always fits.
-    fn take(&mut self, partition: &Partition, offset: Offset, record: Record, wanted: &Wanted) -> bool {
+    fn take(&mut self, partition: &Partition, offset: Offset, record: Record, wanted: &Criteria) -> bool {
         let listed = wanted.listed(partition, offset, record);
         let bytes = self.bytes + encoded_bytes(&listed.message);
         if bytes > LIST_BYTES && !self.messages.is_empty() {
@@ -273,7 +278,7 @@ impl Page {
         true
     }
 
-    fn push(&mut self, Listed { message, described }: Listed) {
+    fn push(&mut self, ListedMessage { message, described }: ListedMessage) {
         self.described.push((message.partition, described));
         self.messages.push(message);
     }

@@ -1,5 +1,5 @@
-//! `GetMessageStatus` and `CancelMessage`: the node reads the message and checks the caller, and the leader of its
-//! partition knows the state (ADR 0117).
+//! `GetMessageStatus` and `CancelMessage`. The node that serves the client reads the message and checks the caller's
+//! permission. It then asks the leader of the message's partition, which knows the message's state (ADR 0117).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +27,8 @@ use crate::session::operations::unary_operations;
 
 const WAIT_MS_MAX: u64 = 25_000;
 
-/// Messages of one subscription in one partition.
-pub(super) struct Asked {
+/// A question to a partition's leader: the states that some of its messages have in one subscription.
+pub(super) struct StatusQuery {
     pub(super) partition: Partition,
     pub(super) subscription: Arc<SubscriptionInfo>,
     pub(super) messages: Vec<Message>,
@@ -38,7 +38,7 @@ pub(super) struct Asked {
 
 /// The leader's action on the first message, before it returns the states.
 #[derive(Clone, Copy)]
-pub(super) enum First {
+pub(super) enum LeaderAction {
     Nothing,
     Cancel { even_if_running: bool },
     Wait(Deadline),
@@ -48,7 +48,8 @@ pub(super) fn not_found() -> v1::MessageStatus {
     states::unknown(v1::UnknownReason::NotFound)
 }
 
-/// The subscription of a bus's task.
+/// The subscription that delivers a bus's task: `BUS.task.NAME` for a message in `BUS.tasks` whose attribute `task` is
+/// `NAME`. Fails for any other message.
 fn subscription_of_task(partition: &Partition, record: &Record) -> Result<SubscriptionName, ApiError> {
     let task = record.attributes.iter().find(|(name, _)| name == "task").map(|(_, task)| task);
     let names = partition.topic.as_str().strip_suffix(".tasks").zip(task);
@@ -57,7 +58,7 @@ fn subscription_of_task(partition: &Partition, record: &Record) -> Result<Subscr
     name.ok_or_else(|| ApiError::invalid(Reason::InvalidArgument, "subscription", "", expected))
 }
 
-/// A saga would wait forever for a step that is cancelled.
+/// Refuses to cancel the step of a saga, because the saga would wait for that step forever.
 fn check_no_saga(partition: &Partition, message_id: &str) -> Result<(), ApiError> {
     if partition.id.topic.is_keyed() && bus_of(partition.topic.as_str()).is_some() {
         let expected = "no step of a saga, which `quorate saga` retries or skips";
@@ -85,7 +86,7 @@ impl Session {
         let Some(asked) = found.await? else { return Ok(v1::GetMessageStatusResponse { status: Some(not_found()) }) };
         let asking = async {
             loop {
-                match self.statuses(&asked, First::Wait(until), deadline).await {
+                match self.statuses(&asked, LeaderAction::Wait(until), deadline).await {
                     Err(error) if error.is_about_leadership() && !until.expired() => {}
                     answer => return answer,
                 }
@@ -106,13 +107,13 @@ impl Session {
             check_no_saga(&asked.partition, &request.message_id)?;
             self.cluster.check_open(asked.partition.id.topic).await?;
             self.audit_frequent("messages.cancel", asked.subscription.name.as_str(), request.message_id).await;
-            let first = First::Cancel { even_if_running: request.even_if_running };
+            let first = LeaderAction::Cancel { even_if_running: request.even_if_running };
             status = self.statuses(&asked, first, deadline).await?.pop().unwrap_or(status);
         }
         Ok(v1::CancelMessageResponse { cancelled: status.state() == MessageState::Cancelled, status: Some(status) })
     }
 
-    /// Fails unless all leaders can tell the state of a message.
+    /// Fails below the feature level at which every node can tell the state of a message.
     pub(super) async fn check_states_supported(&self) -> Result<(), ApiError> {
         let found = self.cluster.find(|map| (map.writable_level() >= OUTCOMES_LEVEL).then_some(())).await?;
         found.ok_or_else(|| ApiError::not_yet_supported(OUTCOMES_LEVEL, &self.cluster.map.current()))
@@ -139,7 +140,7 @@ impl Session {
         subscription: &str,
         permission: Permission,
         deadline: Deadline,
-    ) -> Result<Option<Asked>, ApiError> {
+    ) -> Result<Option<StatusQuery>, ApiError> {
         let id = message_id(id, "message_id")?;
         let named = (!subscription.is_empty()).then(|| SubscriptionName::parse(subscription)).transpose()?;
         self.check_states_supported().await?;
@@ -167,14 +168,14 @@ impl Session {
             None => true,
         };
         let messages = vec![described(id.offset, &record, matches)];
-        Ok(Some(Asked { partition, subscription, messages, is_own_task }))
+        Ok(Some(StatusQuery { partition, subscription, messages, is_own_task }))
     }
 
     /// Asks the leader for the status of each message.
     pub(super) async fn statuses(
         &self,
-        asked: &Asked,
-        first: First,
+        asked: &StatusQuery,
+        first: LeaderAction,
         deadline: Deadline,
     ) -> Result<Vec<v1::MessageStatus>, ApiError> {
         Ok(self.fetch_statuses(asked, first, deadline).await?.statuses)
@@ -183,13 +184,13 @@ impl Session {
     /// Like [`Session::statuses`], with the leader's whole response.
     pub(super) async fn fetch_statuses(
         &self,
-        Asked { partition, subscription, messages, .. }: &Asked,
-        first: First,
+        StatusQuery { partition, subscription, messages, .. }: &StatusQuery,
+        first: LeaderAction,
         deadline: Deadline,
     ) -> Result<FetchStatusesResponse, ApiError> {
-        let cancel = matches!(first, First::Cancel { .. });
+        let cancel = matches!(first, LeaderAction::Cancel { .. });
         let ask = |leader: Leader| async move {
-            let wait = if let First::Wait(until) = first { until.remaining() } else { Duration::ZERO };
+            let wait = if let LeaderAction::Wait(until) = first { until.remaining() } else { Duration::ZERO };
             let request = FetchStatusesRequest {
                 group_id: partition.group.get(),
                 topic_id: partition.id.topic.get(),
@@ -197,7 +198,7 @@ impl Session {
                 subscription_id: subscription.id.get(),
                 messages: messages.clone(),
                 cancel,
-                even_if_running: matches!(first, First::Cancel { even_if_running: true }),
+                even_if_running: matches!(first, LeaderAction::Cancel { even_if_running: true }),
                 wait_ms: wait.as_millis().try_into().unwrap_or(WAIT_MS_MAX),
             };
             match leader {

@@ -49,6 +49,7 @@ pub(crate) async fn trace(
     let search_ms =
         request.search.map_or(Ok(SEARCH_MS_DEFAULT), |it| convert::duration_ms(it, "search", 1..=SEARCH_MS_MAX))?;
     let search = Duration::from_millis(search_ms).min(deadline.remaining() * 7 / 8);
+
     let gone = |error: ApiError| match error.reason() {
         Reason::OffsetOutOfRange | Reason::TopicNotFound | Reason::PartitionNotFound => {
             ApiError::new(Reason::MessageNotFound, format!("there is no message {id}; retention may have removed it"))
@@ -61,6 +62,7 @@ pub(crate) async fn trace(
     if map.writable_level() < TRACE_LEVEL {
         return Err(ApiError::not_yet_supported(TRACE_LEVEL, &map));
     }
+
     let ask = |leader| async {
         match leader {
             Leader::Local(group) => Tracer { session, partition, group, offset: id.offset }.run(search).await,
@@ -72,6 +74,7 @@ pub(crate) async fn trace(
         }
     };
     let mut traced = session.cluster.ask_leader(partition, routing, deadline, Executed::No, ask).await.map_err(gone)?;
+
     traced.subscriptions.retain(|it| session.may(Permission::SubscriptionsGet, &it.subscription));
     for subscription in &mut traced.subscriptions {
         subscription.copies.retain(|copy| session.may(Permission::TopicsRead, &copy.topic));
@@ -86,7 +89,7 @@ struct Tracer<'a> {
     offset: Offset,
 }
 
-/// The message's current state in one subscription, and a human-readable detail.
+/// The name of the message's current state in one subscription, and a human-readable detail.
 type State = (&'static str, String);
 
 impl Tracer<'_> {
@@ -100,7 +103,8 @@ impl Tracer<'_> {
         let stable = self.group.progress().borrow().stable.min(open.end_offset);
         let missing = || ApiError::out_of_range(&label, self.offset, start, stable);
         (start..stable).contains(&self.offset).then_some(()).ok_or_else(missing)?;
-        // The entry that appended a message is purged once the message is copied, or in the tier.
+        // Once a rewrite has copied a message, or the message has moved to the tier, the Raft log entry that appended
+        // it is purged. The message is then read from its block, and its earlier history is unknown.
         let block = self.group.records().block_at(self.offset).await.map_err(|error| unreadable(error.into()))?;
         let (entry, stored) = if block.is_some() {
             let stored = self.group.read(self.offset, 1).await.map_err(unreadable)?.pop();
@@ -144,7 +148,7 @@ impl Tracer<'_> {
         Ok(traced)
     }
 
-    /// The start of the log, and the open block of its index.
+    /// The first offset of the log, and the last block of the log's index, which is still being filled.
     fn log(&self) -> (Offset, IndexBlock) {
         let progress = *self.group.progress().borrow();
         (progress.log_start, progress.open_index_block.unwrap_or(IndexBlock::empty(0, progress.log_start)))
@@ -159,6 +163,7 @@ impl Tracer<'_> {
         Ok(self.group.find_place(lane, from).await?.map(|place| Position { lane, place }))
     }
 
+    /// The message's state in one subscription according to the state machine, and a history that has no events yet.
     fn present(&self, machine: &PartitionMachine, info: &SubscriptionInfo, position: Position) -> (History, State) {
         let unbegun = SubscriptionState::begun(info.start_of(self.partition.id.index), machine.first_offset());
         let now = machine.subscriptions().get(info.id).unwrap_or(&unbegun);
@@ -194,7 +199,8 @@ impl Tracer<'_> {
         commits: &mut [Commits],
         until: Deadline,
     ) -> Result<u64, ReadError> {
-        // A group commit may be an append and an acknowledgement at once.
+        // The search can skip appends, unless the partition has group commits: such an entry may append messages and
+        // acknowledge others at once.
         let mut appends = (!has_commits).then_some(self.offset);
         let mut free_bytes = KEPT_BYTES_MAX;
         while !histories.iter().all(History::is_complete) {
@@ -211,6 +217,7 @@ impl Tracer<'_> {
         Ok(0)
     }
 
+    /// The part of the response that doesn't depend on a subscription.
     fn head(&self, entry: Option<&LogEntry>, appended_ms: u64, record: &Record) -> v1::TraceMessageResponse {
         let stored_ms = Some(appended_ms).filter(|ms| *ms > 0);
         let nodes: Vec<_> = self.partition.replicas.iter().map(|replica| replica.node.to_string()).collect();
@@ -222,6 +229,7 @@ impl Tracer<'_> {
             None => "copied by a rewrite, which has removed the history before it".to_owned(),
         };
         let stored = format!("{stored}; replicas are on nodes {}", nodes.join(" "));
+
         let mut traced = v1::TraceMessageResponse {
             topic: self.partition.topic.to_string(),
             partition: self.partition.id.index,
@@ -245,7 +253,8 @@ impl Tracer<'_> {
         traced
     }
 
-    /// Adds the state that only the dispatcher has.
+    /// Completes the trace in one subscription with the facts that only the dispatcher knows: whether the message is in
+    /// flight, and whether a subscriber is connected.
     async fn in_subscription(
         &self,
         info: &SubscriptionInfo,

@@ -1,4 +1,5 @@
-//! `WatchMessages`: reports the ends of many messages on one stream (ADR 0117).
+//! `WatchMessages`: tells a client on one stream when each of many messages has reached a final state in a
+//! subscription, and which one (ADR 0117).
 //!
 //! The node reads each message and checks the caller once. It then polls the leaders for all states, in batches. A
 //! leader keeps nothing about a watch, so a change of leader needs no handling.
@@ -18,7 +19,7 @@ use tokio::time::{Instant, sleep_until};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::message_id;
-use super::status::{Asked, First, not_found};
+use super::status::{LeaderAction, StatusQuery, not_found};
 use crate::delivery::consumers::states::has_ended;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -26,22 +27,23 @@ use crate::platform::limits::PEER_CALLS_AT_ONCE;
 use crate::routing::retained::Retained;
 use crate::session::{Responses, Session};
 
-/// Watches of one stream.
+/// The most open watches of one stream.
 const WATCHES_MAX: usize = 50_000;
 
-/// The memory of a watch: its subscription's name, its map entries, and its copies in a poll.
+/// The memory that is charged for one watch: its subscription's name, its map entries, and its copies in a poll.
 const WATCH_BYTES: usize = 512;
 
-/// Watches in one request of the client, and in one request to a leader.
+/// The most watches in one request of the client, and in one request to a leader.
 const BATCH_MAX: usize = 1_000;
 
-/// Results in one response. With their error texts, they stay below gRPC's usual limit of 4 MiB.
+/// The most results in one response. With their error texts, they stay below gRPC's usual limit of 4 MiB.
 const RESULTS_MAX: usize = 250;
 
-/// The interval between polls, which leaves most of the promised second for the poll itself.
+/// The interval between polls. The API promises a result within a second, and this leaves most of that second for the
+/// poll itself.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Concurrent polls of one stream.
+/// The most concurrent polls of one stream.
 const POLLS_AT_ONCE: usize = 64;
 
 /// The timeout for reading a message, or for one request to a leader. It outlasts an election.
@@ -50,7 +52,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Once in this many polls, the leader looks up a delayed message's place again, to notice that the message is gone.
 const POLLS_PER_LOOKUP: u64 = 128;
 
-/// The watches with the same target share a poll.
+/// The subject of one poll. All watches with the same target are polled together.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Target {
     partition: PartitionId,
@@ -64,18 +66,18 @@ struct Target {
 struct TargetWatches {
     /// The messages by their watch's id.
     messages: BTreeMap<u64, Message>,
-    /// Whether a poll is due or runs.
+    /// Whether a poll of this target is queued or running.
     is_polled: bool,
     polls: u64,
 }
 
 /// A watch's id, its message's partition, and the result of reading that message.
-type Located = (u64, PartitionId, Result<Option<Asked>, ApiError>);
+type Located = (u64, PartitionId, Result<Option<StatusQuery>, ApiError>);
 
 /// The leader's answer about one watch.
 struct Polled {
     watch_id: u64,
-    /// `None`: the message hasn't ended.
+    /// The message's final status. `None` if it hasn't reached one.
     end: Option<v1::MessageStatus>,
     place_due_ms: Option<u64>,
 }
@@ -307,7 +309,8 @@ impl Watcher {
         let Some(watches) = self.targets.get_mut(&target) else { return };
         watches.is_polled = false;
 
-        // The leader takes a settled message as done if the filter matches it, so a new filter must be evaluated first.
+        // The leader reports a settled message as done if this node says that the filter matches it. So after a change
+        // of the filter, the answers are discarded, and the messages are read and evaluated again.
         let map = self.session.cluster.map.current();
         let subscription = map.subscription_by_id(target.subscription);
         if subscription.is_some_and(|it| xxh3_64(it.filter.as_bytes()) != target.filter_hash) {
@@ -347,7 +350,7 @@ async fn next_request(
 }
 
 /// Admits a watch like a `GetMessageStatus`, and reads its message.
-async fn read(session: &Session, id: MessageId, subscription: String) -> Result<Option<Asked>, ApiError> {
+async fn read(session: &Session, id: MessageId, subscription: String) -> Result<Option<StatusQuery>, ApiError> {
     let request = v1::GetMessageStatusRequest { message_id: id.to_string(), subscription, wait: None };
     session.admit(&request).await?;
 
@@ -365,11 +368,11 @@ async fn poll(session: &Session, target: Target, messages: &[(u64, Message)]) ->
     let is_own_task = target.is_own_task;
     session.check_asker(&partition, &subscription.name, is_own_task, Permission::SubscriptionsGet).await?;
 
-    let mut asked = Asked { partition, subscription, messages: Vec::new(), is_own_task };
+    let mut asked = StatusQuery { partition, subscription, messages: Vec::new(), is_own_task };
     let mut polled = Vec::with_capacity(messages.len());
     for batch in messages.chunks(BATCH_MAX) {
         asked.messages = batch.iter().map(|watch| watch.1).collect();
-        let response = session.fetch_statuses(&asked, First::Nothing, Deadline::after(LEADER_TIMEOUT)).await?;
+        let response = session.fetch_statuses(&asked, LeaderAction::Nothing, Deadline::after(LEADER_TIMEOUT)).await?;
         for (index, ((watch_id, _), status)) in batch.iter().zip(response.statuses).enumerate() {
             let place_due_ms = response.places_due_ms.get(index).copied();
             polled.push(Polled { watch_id: *watch_id, end: has_ended(&status).then_some(status), place_due_ms });

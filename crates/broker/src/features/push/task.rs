@@ -103,7 +103,8 @@ fn update_workers(broker: &Arc<Broker>, transport: &Arc<dyn Transport>, state: &
     }
 
     workers.retain(|id, running| {
-        // A replacement starts only after the old worker has ended, which keeps the limit on requests.
+        // A replacement starts only after the old worker has ended. Otherwise the two workers together could exceed the
+        // subscription's limit on concurrent requests.
         if wanted.remove(id).is_none_or(|(_, push)| *push != running.push) {
             running.stopping.cancel();
         }

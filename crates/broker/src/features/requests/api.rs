@@ -23,12 +23,12 @@ use crate::routing::peers::Traffic;
 use crate::session::Session;
 use crate::session::operations::unary_operations;
 
-/// How long a request waits at this node, if all repliers are busy, before other nodes are tried again. Doubles each
-/// time.
+/// If all repliers are busy, a request waits this long at this node before other nodes are tried again. The pause
+/// doubles each time, up to `BUSY_PAUSE_MAX`.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 const BUSY_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// The metadata of `REQUEST_FAILED` that has the replier's id.
+/// The key under which the error `REQUEST_FAILED` has the replier's id in its metadata.
 const REPLIER_ID: &str = "replier_id";
 
 /// Timeout for asking other nodes whether they have repliers for a name.
@@ -54,7 +54,8 @@ impl Session {
         match (self.offer(request, Takers::Working, deadline).await, again) {
             (Err(error), Some(again)) if matches!(error.reason(), Reason::RequestFailed | Reason::ReplierLost) => {
                 let failed = error.fact(REPLIER_ID).and_then(|id| id.parse().ok());
-                // The first attempt may have been executed, so its error stands unless the second got as far.
+                // The first attempt may have been executed, and only its error says so. It is therefore returned,
+                // unless the second attempt was also answered with an error by a replier.
                 let retried = self.offer(again, failed.map_or(Takers::Working, Takers::Besides), deadline).await;
                 retried.map_err(|second| if second.reason() == Reason::RequestFailed { second } else { error })
             }
@@ -77,6 +78,7 @@ impl Session {
             };
             let mut is_busy = here == NotTaken::Busy;
             let mut is_unreliable = here == NotTaken::Unreliable;
+
             let elsewhere = self.elsewhere(&name).await;
             for node in &elsewhere {
                 match self.pass(*node, None, takers, request.clone(), deadline).await? {
@@ -86,6 +88,7 @@ impl Session {
                     Outcome::Unreliable(_) => is_unreliable = true,
                 }
             }
+
             if (here == NotTaken::NoReplier && elsewhere.is_empty())
                 || (matches!(takers, Takers::Besides(_)) && !is_busy)
             {
@@ -96,12 +99,15 @@ impl Session {
                 let error = ApiError::new(Reason::DeadlineExceeded, text).with("name", &name);
                 return Err(error.executed(Executed::No));
             }
-            // Errors may come from the requests, and must not leave them without a replier.
+
+            // Repliers may look broken only because the requests are bad. So failing repliers get the request too, if
+            // no replier is reliable or half of the time has passed.
             if takers == Takers::Working && ((is_unreliable && !is_busy) || half_time.expired()) {
                 takers = Takers::All;
                 wait_limit = Duration::ZERO;
                 continue;
             }
+
             // The first free replier gets the request: a local one immediately, a remote one at the next attempt.
             wait_limit = (wait_limit * 2).clamp(BUSY_PAUSE, BUSY_PAUSE_MAX);
             if here != NotTaken::Busy {

@@ -25,15 +25,15 @@ const ELSEWHERE_TIME: Duration = Duration::from_secs(1);
 /// Rate-limits the log lines about failing repliers.
 static CHANGES: LazyLock<Repeats> = LazyLock::new(Repeats::default);
 
-/// The outcome of a request. There is none if its replier disconnects.
+/// The outcome of a request: the reply or an error.
 pub(crate) type Replied = Result<SendRequestResponse, ApiError>;
 
 /// A request that is queued for a replier or being handled by one.
-pub(crate) struct Asked {
+pub(crate) struct PendingRequest {
     pub(crate) request: SendRequestRequest,
     pub(crate) deadline: Deadline,
     reply: oneshot::Sender<Replied>,
-    _place: Place,
+    _place: QueuePlace,
 }
 
 /// Why no replier accepted a request. It wasn't executed.
@@ -43,7 +43,8 @@ pub(crate) enum NotTaken {
     NoReplier,
     /// All repliers for the name are at their concurrency limit.
     Busy,
-    /// As `Busy` for the repliers that aren't failing, and none is reliable. The request may be the cause of errors.
+    /// The repliers that aren't failing are busy, and every replier has had several recent errors. The requests may
+    /// then be the cause of the errors, so the sender decides whether a failing replier gets this one.
     Unreliable,
 }
 
@@ -52,30 +53,31 @@ pub(crate) enum NotTaken {
 pub(crate) enum Takers {
     /// Any replier.
     All,
-    /// Those that aren't failing. A failing one gets the request if its probe is due.
+    /// The repliers that aren't failing. A failing replier gets the request only as a probe, when one is due.
     Working,
-    /// Any but the replier with this id. The request waits for the best of them.
+    /// Any replier but the one with this id. The request is queued for the least loaded replier that isn't failing.
     Besides(u64),
 }
 
 /// The repliers connected to this node.
 #[derive(Default)]
 pub(crate) struct Repliers {
-    lines: Mutex<BTreeMap<String, Arc<Line>>>,
+    queues: Mutex<BTreeMap<String, Arc<NameQueue>>>,
     /// For each name, the other nodes that had repliers, and when they reported it.
     elsewhere: Mutex<BTreeMap<String, (Instant, Vec<NodeId>)>>,
 }
 
 /// The request queue of one name, and its repliers.
 #[derive(Default)]
-struct Line {
+struct NameQueue {
     state: Mutex<State>,
     arrived: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    waiting: BTreeMap<Ticket, Asked>,
+    waiting: BTreeMap<Ticket, PendingRequest>,
+    /// The number in the last [`Ticket`].
     last: u64,
     /// The repliers, by id.
     repliers: BTreeMap<u64, Standing>,
@@ -83,9 +85,9 @@ struct State {
     slots: usize,
     /// Number of repliers that are failing.
     failing: usize,
-    /// Number of requests that were offered.
+    /// The number of requests that were ever offered to this queue. Probes of failing repliers are spaced by it.
     offered: u64,
-    /// Requests that are queued or being handled.
+    /// The number of requests that are queued or being handled.
     taken: usize,
 }
 
@@ -101,11 +103,11 @@ enum Target {
 type Ticket = (Target, u64);
 
 /// Counts a request against the queue's capacity until it is answered or abandoned.
-struct Place(Arc<Line>);
+struct QueuePlace(Arc<NameQueue>);
 
 /// The sender's handle to a request for this node's repliers. If it is dropped, a queued request isn't delivered.
 pub(crate) struct Sent {
-    line: Arc<Line>,
+    queue: Arc<NameQueue>,
     ticket: Ticket,
     replied: oneshot::Receiver<Replied>,
 }
@@ -118,7 +120,7 @@ impl Sent {
 
     /// Removes the request from the queue, unless a replier has already taken it.
     pub(crate) fn withdraw(&mut self) -> Option<SendRequestRequest> {
-        let withdrawn = self.line.state.lock().waiting.remove(&self.ticket);
+        let withdrawn = self.queue.state.lock().waiting.remove(&self.ticket);
         withdrawn.map(|asked| asked.request)
     }
 }
@@ -185,9 +187,9 @@ impl Repliers {
         deadline: Deadline,
         target: impl FnOnce(&mut State) -> Result<Target, NotTaken>,
     ) -> Result<Sent, (NotTaken, SendRequestRequest)> {
-        let line = self.lines.lock().get(&request.name).cloned();
-        let Some(line) = line else { return Err((NotTaken::NoReplier, request)) };
-        let mut state = line.state.lock();
+        let queue = self.queues.lock().get(&request.name).cloned();
+        let Some(queue) = queue else { return Err((NotTaken::NoReplier, request)) };
+        let mut state = queue.state.lock();
         let target = match target(&mut state) {
             Ok(target) => target,
             Err(not_taken) => return Err((not_taken, request)),
@@ -197,19 +199,25 @@ impl Repliers {
         state.last += 1;
         let ticket = (target, state.last);
         let is_for_any = !matches!(target, Target::One(_)) && state.failing == 0;
-        state.waiting.insert(ticket, Asked { request, deadline, reply, _place: Place(Arc::clone(&line)) });
+        state
+            .waiting
+            .insert(ticket, PendingRequest { request, deadline, reply, _place: QueuePlace(Arc::clone(&queue)) });
         drop(state);
         if is_for_any {
-            line.arrived.notify_one()
+            queue.arrived.notify_one()
         } else {
-            line.arrived.notify_waiters()
+            queue.arrived.notify_waiters()
         }
-        Ok(Sent { line, ticket, replied })
+        Ok(Sent { queue, ticket, replied })
     }
 
     /// The ids of this node's repliers for a name.
     pub(crate) fn ids(&self, name: &str) -> Vec<u64> {
-        self.lines.lock().get(name).map(|line| line.state.lock().repliers.keys().copied().collect()).unwrap_or_default()
+        self.queues
+            .lock()
+            .get(name)
+            .map(|queue| queue.state.lock().repliers.keys().copied().collect())
+            .unwrap_or_default()
     }
 
     /// The other nodes that recently had repliers for a name; empty if unknown.
@@ -234,17 +242,17 @@ impl Repliers {
 
     /// Registers a replier that handles `concurrency` requests of this name at a time.
     pub(crate) fn enter(self: &Arc<Self>, name: &str, concurrency: usize) -> Result<Replier, Overload> {
-        let mut lines = self.lines.lock();
-        if lines.len() >= REQUEST_NAMES_MAX && !lines.contains_key(name) {
+        let mut queues = self.queues.lock();
+        if queues.len() >= REQUEST_NAMES_MAX && !queues.contains_key(name) {
             return Err(Overload::new("names of requests", REQUEST_NAMES_MAX));
         }
-        let line = Arc::clone(lines.entry(name.to_owned()).or_default());
-        let mut state = line.state.lock();
+        let queue = Arc::clone(queues.entry(name.to_owned()).or_default());
+        let mut state = queue.state.lock();
         let id = fastrand::u64(..);
         state.repliers.insert(id, Standing::new(concurrency));
         state.slots += concurrency;
         drop(state);
-        Ok(Replier { id, repliers: Arc::clone(self), name: name.to_owned(), line, concurrency })
+        Ok(Replier { id, repliers: Arc::clone(self), name: name.to_owned(), queue, concurrency })
     }
 }
 
@@ -253,15 +261,15 @@ pub(crate) struct Replier {
     id: u64,
     repliers: Arc<Repliers>,
     name: String,
-    line: Arc<Line>,
+    queue: Arc<NameQueue>,
     concurrency: usize,
 }
 
 impl Replier {
     /// Waits for the next request. Cancel-safe.
-    pub(crate) async fn next(&self) -> Asked {
+    pub(crate) async fn next(&self) -> PendingRequest {
         loop {
-            let arrived = self.line.arrived.notified();
+            let arrived = self.queue.arrived.notified();
             while let Some((asked, is_wanted)) = self.take() {
                 if is_wanted {
                     return asked;
@@ -272,8 +280,8 @@ impl Replier {
     }
 
     /// Takes the oldest request that this replier may take, and returns whether its sender still waits.
-    fn take(&self) -> Option<(Asked, bool)> {
-        let State { waiting, repliers, failing, .. } = &mut *self.line.state.lock();
+    fn take(&self) -> Option<(PendingRequest, bool)> {
+        let State { waiting, repliers, failing, .. } = &mut *self.queue.state.lock();
         let are_all_failing = *failing == repliers.len();
         let standing = repliers.get_mut(&self.id)?;
         let working = (are_all_failing || !standing.is_failing()).then_some(Target::Working);
@@ -290,9 +298,10 @@ impl Replier {
         self.id
     }
 
-    /// Counts an answer. `consumer` names the replier in the log.
+    /// Records whether an answer was an error, which decides whether the replier counts as failing. `consumer` names
+    /// the replier in the log.
     pub(crate) fn count_answer(&self, has_failed: bool, consumer: &str) {
-        let mut state = self.line.state.lock();
+        let mut state = self.queue.state.lock();
         let offered = state.offered;
         let Some(standing) = state.repliers.get_mut(&self.id) else { return };
         let was_failing = standing.is_failing();
@@ -302,8 +311,9 @@ impl Replier {
         }
         state.failing = if was_failing { state.failing - 1 } else { state.failing + 1 };
         drop(state);
-        self.line.arrived.notify_waiters();
-        // An application's errors can change a replier's standing with every fourth request.
+        self.queue.arrived.notify_waiters();
+        // The log lines are rate-limited: an application's errors can make a replier fail and recover within every four
+        // requests.
         match (CHANGES.note(u64::from(was_failing), &self.name), was_failing) {
             (Some(times), false) => {
                 warn!(name = self.name, consumer, times, "a replier keeps failing; others are preferred")
@@ -316,34 +326,34 @@ impl Replier {
 
 impl Drop for Replier {
     fn drop(&mut self) {
-        let mut lines = self.repliers.lines.lock();
-        let mut state = self.line.state.lock();
+        let mut queues = self.repliers.queues.lock();
+        let mut state = self.queue.state.lock();
         state.failing -= usize::from(state.repliers.remove(&self.id).is_some_and(|it| it.is_failing()));
         state.slots -= self.concurrency;
         let was_last = state.repliers.is_empty();
         if was_last {
-            lines.remove(&self.name);
+            queues.remove(&self.name);
         }
         // Drops the requests outside the lock, because dropping one takes the lock.
         let orphans: Vec<_> =
             state.waiting.extract_if(.., |(target, _), _| was_last || *target == Target::One(self.id)).collect();
-        drop((state, lines));
+        drop((state, queues));
         // The remaining repliers may all be failing, and then take the waiting requests.
-        self.line.arrived.notify_waiters();
+        self.queue.arrived.notify_waiters();
         for (_, orphan) in orphans {
             orphan.answer(Err(no_replier(&self.name)));
         }
     }
 }
 
-impl Asked {
+impl PendingRequest {
     /// Sends the reply. Returns whether the sender was still waiting.
     pub(crate) fn answer(self, replied: Replied) -> bool {
         self.reply.send(replied).is_ok()
     }
 }
 
-impl Drop for Place {
+impl Drop for QueuePlace {
     fn drop(&mut self) {
         self.0.state.lock().taken -= 1;
     }
@@ -402,7 +412,7 @@ mod tests {
         let mut waits = repliers.ask(request("a"), Takers::Working, soon(), true).unwrap();
         drop(repliers.ask(request("b"), Takers::Working, soon(), true).unwrap());
         let mut wanted = repliers.ask(request("c"), Takers::Working, soon(), true).unwrap();
-        assert_eq!(only.line.state.lock().waiting.len(), 2, "nobody waits for b, so that it takes no memory");
+        assert_eq!(only.queue.state.lock().waiting.len(), 2, "nobody waits for b, so that it takes no memory");
         let mut taken_back = repliers.ask(request("d"), Takers::Working, soon(), true).unwrap();
         assert_eq!(taken_back.withdraw().unwrap().data, "d");
         let asked = only.next().await;
@@ -420,7 +430,8 @@ mod tests {
         assert_eq!(refused(&repliers), NotTaken::NoReplier);
     }
 
-    /// Sends a request, and lets the first replier that takes it answer. Returns its position.
+    /// Sends a request, and lets the first replier of `all` that takes it answer. The flag beside a replier says
+    /// whether it answers with an error. Returns that replier's position in `all`.
     async fn answered_by(repliers: &Repliers, all: [(&Replier, bool); 2], takers: Takers) -> Result<usize, NotTaken> {
         let _sent = repliers.ask(request("x"), takers, soon(), false).map_err(|(not_taken, _)| not_taken)?;
         let position = all.iter().position(|(replier, _)| replier.next().now_or_never().is_some()).unwrap();
@@ -448,7 +459,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn errors_at_all_repliers_leave_the_choice_to_the_sender_and_a_retry_avoids_one() {
+    async fn a_request_is_returned_when_all_repliers_fail_and_a_retry_skips_the_failed_replier() {
         let repliers = Arc::new(Repliers::default());
         let one = repliers.enter("up", 1).unwrap();
         let two = repliers.enter("up", 1).unwrap();

@@ -16,15 +16,17 @@ use crate::platform::limits::{TEST_FILTER_SHOWN, TEST_ROUTE_DATA_BYTES};
 use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
 
-/// With this many bytes waiting for schemas, a trial takes no more messages.
+/// A trial takes no more messages once this many bytes of messages wait to be validated against schemas.
 const UNCHECKED_BYTES_MAX: usize = 16 << 20;
 
+/// One dry run of a route.
 pub(crate) struct Trial<'a> {
     cluster: &'a Cluster,
     filter: Option<Filter>,
     rule: Rule,
     result: v1::TestRouteResponse,
-    /// The messages that wait for the schemas of their destinations, and their size.
+    /// The messages that must still be validated against the schemas of their destinations. That happens after the
+    /// sampling, because validation is asynchronous.
     unchecked: Vec<(Partition, Offset, Record, Chosen)>,
     unchecked_bytes: usize,
 }
@@ -91,7 +93,7 @@ impl<'a> Trial<'a> {
         if chosen.to.iter().all(|to| topic_schema(&map, to.topic.as_str()).is_none()) {
             return self.count(source, offset, record, &chosen);
         }
-        // Slices would keep their whole batch in memory.
+        // The bytes are copied, because slices would keep their whole batch in memory.
         let [data, ordering_key] = [&record.data, &record.ordering_key].map(|bytes| Bytes::copy_from_slice(bytes));
         self.unchecked_bytes += crate::delivery::dispatch::content_bytes(&record);
         self.unchecked.push((source.clone(), offset, Record { data, ordering_key, ..record }, chosen));

@@ -77,8 +77,7 @@ fn update_workers(broker: &Arc<Broker>, state: &mut RouteWorkers) -> Wake {
     let map = broker.cluster.map.current();
     let mut wanted = wanted(broker, &map);
     workers.retain(|key, running| {
-        // Stop workers that are unwanted or have an outdated rule. A replacement starts only after the old one
-        // ends.
+        // Stop workers that are unwanted or have an outdated rule. A replacement starts only after the old one ends.
         if wanted.get(key).is_none_or(|found| found.subscription.etag != running.etag) {
             running.stopping.cancel();
         }
@@ -181,13 +180,15 @@ struct RoutedDelivery {
 impl RouteWorker {
     async fn run(mut self) {
         let window = CreditWindow::new(CREDIT);
-        // The worker never reports prefetch progress, so messages that it returns don't count as attempts.
+        // The worker never reports prefetch progress, so all its deliveries look prefetched. The messages that go back
+        // when it stops then don't count as failed attempts.
         let (mut session, mut events) = self.broker.dispatch.session(window.clone(), Some(PrefetchProgress::default()));
         session.identity = ConsumerIdentity::of_broker(ConsumerKind::Route, self.broker.cluster.node);
         let partitions = vec![self.partition.clone()];
         let mut attached =
             Attachments::of(&self.broker.dispatch, &self.subscription, partitions, &session, Routing::Direct);
         drop(session);
+
         loop {
             let event = tokio::select! {
                 event = events.recv() => event,
@@ -195,6 +196,8 @@ impl RouteWorker {
                 () = self.stopping.cancelled() => return,
             };
             let Some(mut event) = event else { return };
+
+            // Take the deliveries that have already arrived too, so that they share a transaction.
             let mut deliveries = Vec::new();
             loop {
                 if let Event::Delivered(more) = event {
@@ -203,7 +206,7 @@ impl RouteWorker {
                 match events.try_recv() {
                     Ok(next) if deliveries.len() < TRANSACTION_MESSAGES_MAX => event = next,
                     Ok(next) => {
-                        // This event is received already, so include it; `carry` splits the transactions.
+                        // This event is received already, so include it; `route_deliveries` splits the transactions.
                         if let Event::Delivered(more) = next {
                             deliveries.extend(more);
                         }
@@ -212,9 +215,10 @@ impl RouteWorker {
                     Err(_) => break,
                 }
             }
+
             let bytes = deliveries.iter().map(|delivery| delivery.record.data.len()).sum::<usize>() as u64;
             let spent = Credit { messages: deliveries.len() as u64, bytes };
-            let result = self.carry(deliveries).await;
+            let result = self.route_deliveries(deliveries).await;
             report(format_args!("partition {1} of {0}", self.subscription.name, self.partition.id.index), &result);
             if result.is_err() {
                 // Back off before the next worker starts.
@@ -226,10 +230,11 @@ impl RouteWorker {
     }
 
     /// Routes deliveries in order, in transactions that are as large as the limits allow.
-    async fn carry(&mut self, deliveries: Vec<Delivery>) -> Result<(), ApiError> {
+    async fn route_deliveries(&mut self, deliveries: Vec<Delivery>) -> Result<(), ApiError> {
         self.rule.blocked = self.blocked();
         self.rule.unhealthy = health::unhealthy(&self.broker, self.subscription.id, self.rule.topics());
-        let mut load: Vec<RoutedDelivery> = Vec::new();
+
+        let mut pending: Vec<RoutedDelivery> = Vec::new();
         let mut count = 0;
         let mut bytes = 0;
         let mut unyielded = 0;
@@ -240,6 +245,7 @@ impl RouteWorker {
                 tokio::task::yield_now().await;
             }
             pace(self.rule.take_cost()).await;
+
             let ack = delivery.ack_id;
             let (messages, error) = match self.route(delivery).await {
                 Ok(routed) => routed,
@@ -261,24 +267,27 @@ impl RouteWorker {
                     (Vec::new(), Some(why))
                 }
             };
+
             let size: usize = messages.iter().map(|new| content_bytes(&new.record)).sum();
             let is_full = count + messages.len() > TRANSACTION_MESSAGES_MAX || bytes + size > TRANSACTION_DATA_BYTES;
             // One dead letter per transaction keeps the dead-letter outbox within its limit.
             let has_letter =
-                self.subscription.dead_letter.is_some() && load.last().is_some_and(|it| it.error.is_some());
-            if !load.is_empty() && (is_full || has_letter || load.len() >= TRANSACTION_MESSAGES_MAX) {
-                self.commit(std::mem::take(&mut load)).await?;
+                self.subscription.dead_letter.is_some() && pending.last().is_some_and(|it| it.error.is_some());
+            if !pending.is_empty() && (is_full || has_letter || pending.len() >= TRANSACTION_MESSAGES_MAX) {
+                self.commit(std::mem::take(&mut pending)).await?;
                 count = 0;
                 bytes = 0;
             }
+
             count += messages.len();
             bytes += size;
-            load.push(RoutedDelivery { ack, messages, error: error.map(|why| limited_error(why.to_string())) });
+            pending.push(RoutedDelivery { ack, messages, error: error.map(|why| limited_error(why.to_string())) });
         }
-        if load.is_empty() { Ok(()) } else { self.commit(load).await }
+        if pending.is_empty() { Ok(()) } else { self.commit(pending).await }
     }
 
-    /// The route's topics that are stalled, or have reached their storage quota.
+    /// The route's destinations that take no messages now: the source's outbox for them is stalled, or they have
+    /// reached their storage quota.
     fn blocked(&self) -> BTreeSet<TopicId> {
         let map = self.broker.cluster.map.current();
         let now_ms = self.broker.cluster.env.wall_clock_ms();
@@ -292,7 +301,8 @@ impl RouteWorker {
         self.rule.topics().filter(is_blocked).collect()
     }
 
-    /// Applies the rule to a message. Returns the results with their topics, and why a topic refuses its copy.
+    /// Applies the rule to a message. Returns a copy for each destination that accepts it, and the reason of the first
+    /// destination that refuses its copy.
     async fn route(&mut self, delivery: Delivery) -> Result<(Vec<New>, Option<Unroutable>), Unroutable> {
         let offset = delivery.ack_id.position.offset();
         let record = delivery.record;
@@ -300,7 +310,8 @@ impl RouteWorker {
         let source = self.partition.id;
         let record = self.rule.transform(self.partition.topic.as_str(), source, offset, record)?;
         let mut record = Record { timestamp_ms: now_ms, ..record };
-        // A redrive must not publish what a route has made up into the topic that a dead letter came from.
+        // A redrive publishes a dead letter to the topic that its attribute names as the source. A route that changes
+        // messages could forge that attribute, so in a closed cluster the attribute is marked as untrusted.
         if record.source_topic().is_some()
             && self.rule.changes_messages()
             && self.broker.cluster.map.current().access.mode == AccessMode::Closed
@@ -327,25 +338,26 @@ impl RouteWorker {
 
     /// Nacks a message without a pause. It becomes a dead letter once the policy's attempts are used up.
     async fn dead_letter(&self, ack: AckId, why: &Unroutable) {
-        let say = AckAction::Nack(Return::Failed { pause_ms: Some(0), error: limited_error(why.to_string()) });
+        let action = AckAction::Nack(Return::Failed { pause_ms: Some(0), error: limited_error(why.to_string()) });
         let deadline = Deadline::after(SETTLEMENT_TIMEOUT);
-        settle::settle_at_leaders(&self.broker.dispatch, &self.subscription, &say, vec![ack], deadline).await;
+        settle::settle_at_leaders(&self.broker.dispatch, &self.subscription, &action, vec![ack], deadline).await;
     }
 
     /// Publishes the results of deliveries and acknowledges these in one transaction. After an error they are
     /// redelivered.
-    async fn commit(&self, mut load: Vec<RoutedDelivery>) -> Result<(), ApiError> {
-        let Some(generation) = load.first().map(|routed| routed.ack.generation) else { return Ok(()) };
+    async fn commit(&self, mut pending: Vec<RoutedDelivery>) -> Result<(), ApiError> {
+        let Some(generation) = pending.first().map(|routed| routed.ack.generation) else { return Ok(()) };
         let mut id = fastrand::u128(..);
         loop {
             let acknowledged = Acknowledged {
                 subscription: self.subscription.id,
                 generation,
-                positions: load.iter().map(|routed| routed.ack.position).collect(),
+                positions: pending.iter().map(|routed| routed.ack.position).collect(),
             };
-            let Err(error) = self.transact(id, acknowledged, &load).await else {
+            let Err(error) = self.transact(id, acknowledged, &pending).await else {
                 return Ok(());
             };
+
             let is_settled = |routed: &RoutedDelivery| {
                 let state = |machine: &quorate_model::PartitionMachine| {
                     let subscription = machine.subscriptions().get(self.subscription.id);
@@ -353,18 +365,20 @@ impl RouteWorker {
                 };
                 self.group.look(state).unwrap_or(true)
             };
-            if error.reason() == Reason::DeliveryLost && load.iter().any(is_settled) {
-                // Some were settled by others, and the dispatcher of this node doesn't know that yet.
-                let (settled, rest): (Vec<_>, Vec<_>) = load.into_iter().partition(is_settled);
+            if error.reason() == Reason::DeliveryLost && pending.iter().any(is_settled) {
+                // Another consumer or a cancellation has settled some of the messages, and this node's dispatcher
+                // doesn't know that yet. The transaction is repeated without them, under a new id.
+                let (settled, rest): (Vec<_>, Vec<_>) = pending.into_iter().partition(is_settled);
                 let settled = settled.iter().map(|routed| routed.ack.position).collect();
                 self.broker.dispatch.settled_by_transaction(&self.group, self.subscription.id, settled).await;
                 if rest.is_empty() {
                     return Ok(());
                 }
-                load = rest;
+                pending = rest;
                 id = fastrand::u128(..);
                 continue;
             }
+
             let may_be_committed = error.may_be_executed();
             let is_retryable = may_be_committed || matches!(error.reason(), Reason::Overloaded | Reason::RateLimited);
             // Give up if the worker is stopping or the blocked topics changed: the next one chooses destinations again.
@@ -378,29 +392,33 @@ impl RouteWorker {
     }
 
     /// Proposes one transaction. Doesn't wait for its messages to arrive in their topics.
-    async fn transact(&self, id: u128, acknowledged: Acknowledged, load: &[RoutedDelivery]) -> Result<(), ApiError> {
+    async fn transact(&self, id: u128, acknowledged: Acknowledged, pending: &[RoutedDelivery]) -> Result<(), ApiError> {
         let Self { broker, group, partition, .. } = self;
-        let messages: Vec<&New> = load.iter().flat_map(|routed| &routed.messages).collect();
+        let messages: Vec<&New> = pending.iter().flat_map(|routed| &routed.messages).collect();
         let charges = broker.access.publishing(
             &Caller::system(),
             messages.iter().map(|new| (new.topic.as_str(), content_bytes(&new.record))),
         )?;
-        // Only the copies of a single message exceed the limit: `carry` gives them a transaction of their own.
+
+        // Only the copies of a single message can exceed the limit, because `route_deliveries` gives them a transaction
+        // of their own. The command then holds the message once, with a list of its further destinations.
         let are_copies = messages.iter().map(|new| content_bytes(&new.record)).sum::<usize>() > TRANSACTION_DATA_BYTES;
         let mut batches = Vec::new();
         for part in messages.chunks(if are_copies { 1 } else { usize::MAX }) {
             let part: Vec<_> = part.iter().map(|new| Ok(New::clone(new))).collect();
             batches.extend(routed_batches(&broker.cluster, id, part).await?.batches);
         }
+
         let time_ms = broker.cluster.env.wall_clock_ms();
         let stalled = group.look(|machine| machine.stalled(time_ms)).unwrap_or_default();
         if batches.iter().any(|(to, _)| stalled.contains(to)) {
             return Err(TransactionRejected::Stalled.into());
         }
+
         let positions = acknowledged.positions.clone();
         let (own, copies) = batches.split_at(if are_copies { 1 } else { batches.len() });
         let transaction = Transaction { id, time_ms, acknowledged: Some(acknowledged), batches: own.to_vec() };
-        let command = self.command(transaction, copies, load)?.encode();
+        let command = self.command(transaction, copies, pending)?.encode();
         let _permit = broker.cluster.admission.admit(command.len())?;
         let reply = broker.cluster.router.execute(
             partition.target(),
@@ -414,6 +432,7 @@ impl RouteWorker {
                 return Err(ApiError::internal(format!("{} answered a transaction with {other:?}", partition.label())));
             }
         };
+
         charges.charge();
         broker.transactions.send_outgoing(group);
         for (to, batch) in batches {
@@ -429,15 +448,15 @@ impl RouteWorker {
         Ok(())
     }
 
-    /// Adds the `copies` of its first batch and the failures of `load` to a transaction. Fails while a dead letter
-    /// doesn't fit into the outbox.
+    /// Builds the command for a transaction. It also names the `copies`, which are further destinations of the
+    /// transaction's first batch, and the deliveries that have failed. Fails while the dead-letter outbox has no room.
     fn command(
         &self,
         transaction: Transaction,
         copies: &[(PartitionId, Payload)],
-        load: &[RoutedDelivery],
+        pending: &[RoutedDelivery],
     ) -> Result<PartitionCommand, ApiError> {
-        let failures = load.iter().filter_map(|routed| Some((routed.ack.position, routed.error.clone()?)));
+        let failures = pending.iter().filter_map(|routed| Some((routed.ack.position, routed.error.clone()?)));
         let failures: BTreeMap<_, _> = failures.collect();
         let counts_failures = self.broker.cluster.router.groups().level() >= EXCLUSIONS_LEVEL;
         if copies.is_empty() && (failures.is_empty() || !counts_failures) {

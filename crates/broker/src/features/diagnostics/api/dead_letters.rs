@@ -1,4 +1,5 @@
-//! Finds the dead-letter policies that can lose or circulate dead letters. They are accepted, as in 0.3.0.
+//! Finds the dead-letter policies that can lose dead letters (their topic is compacted) or send them in a circle. The
+//! broker accepts such policies, because release 0.3.0 did, so only `quorate diagnose` reports them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

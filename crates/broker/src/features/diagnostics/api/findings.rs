@@ -29,11 +29,12 @@ use crate::session::operations::unary_operations;
 const STUCK_AFTER_DEFAULT_MS: u64 = 60_000;
 const STUCK_AFTER_MAX_MS: u64 = 7 * 24 * 3_600_000;
 
-/// A caller is reported after this many refusals, until it has had none for this long.
+/// A caller is reported once access control has refused it `REFUSED_TIMES_MIN` times, and for as long as its last
+/// refusal is at most `REFUSED_WITHIN_MS` old.
 const REFUSED_TIMES_MIN: u64 = 10;
 const REFUSED_WITHIN_MS: u64 = 5 * 60_000;
 
-/// Most findings of one kind in a response.
+/// The most findings of one kind in a response. Further findings are only counted.
 const FINDINGS_PER_KIND: usize = 100;
 
 unary_operations! {
@@ -50,10 +51,11 @@ impl Session {
         let limited = |age| convert::duration_ms(age, "stuck_after", 0..=STUCK_AFTER_MAX_MS);
         let stuck_after = Duration::from_millis(request.stuck_after.map_or(Ok(STUCK_AFTER_DEFAULT_MS), limited)?);
         let map = self.cluster.known_map(deadline).await?;
-        let (topics, subscriptions) = self.examined(&map, &request.subscription)?;
+        let (topics, subscriptions) = self.examined_resources(&map, &request.subscription)?;
         let is_whole = request.subscription.is_empty();
         let with_metrics = is_whole && self.may(Permission::ClusterGet, "");
-        // Operators don't wait behind other callers. They can collect the same status with `GetStatus`.
+        // Diagnosing the whole cluster is expensive, so such calls take turns. Operators are exempt, because they can
+        // cause the same work with `GetStatus` anyway.
         let _permit = if is_whole && !with_metrics {
             let waited = deadline.limit(self.broker.diagnostics.diagnoses.acquire()).await;
             waited.map_err(|_| ApiError::expired_while("the node was busy with other calls of Diagnose"))?.ok()
@@ -142,7 +144,7 @@ impl Session {
     }
 
     /// The topics and subscriptions that the caller may see, or only the named subscription.
-    fn examined<'a>(&self, map: &'a ClusterMap, subscription: &str) -> Result<Examined<'a>, ApiError> {
+    fn examined_resources<'a>(&self, map: &'a ClusterMap, subscription: &str) -> Result<Examined<'a>, ApiError> {
         if subscription.is_empty() {
             let topics = map.topics.values().filter(|it| self.may(Permission::TopicsGet, it.name.as_str()));
             let subscriptions = map.subscriptions.values().filter(|it| self.caller.sees_subscription(map, it));
@@ -153,8 +155,9 @@ impl Session {
         Ok((Vec::new(), vec![found]))
     }
 
-    /// The resources of a closed cluster that lack an owner: among the examined subscriptions, and with `is_whole`
-    /// among the others that the caller may see. Those of a standby don't run, and can't be taken over yet.
+    /// The resources of a closed cluster that lack an owner. The result covers the examined subscriptions and, with
+    /// `is_whole`, the schedules that the caller may see. The resources of a topic that is still being imported are
+    /// left out, because they don't run and nobody can take them over yet.
     fn ownerless_facts(
         &self,
         map: &ClusterMap,
@@ -199,6 +202,7 @@ impl Session {
                 removed_in: it.removal_time.map(until),
                 removed: it.removed_messages,
             });
+
             Some(diagnosis::CleanupFacts {
                 unhandled,
                 oldest_due_in: it.oldest_due_time.map(until),
@@ -222,7 +226,7 @@ impl Session {
         facts.collect()
     }
 
-    /// The callers that keep being refused, if the caller may see refusals.
+    /// The callers that access control has refused repeatedly. Empty unless this session's caller may see refusals.
     async fn refused_callers(&self, map: &ClusterMap) -> Vec<diagnosis::RefusalFacts> {
         if map.access.mode != AccessMode::Closed || !self.may(Permission::AccessGet, "") {
             return Vec::new();
@@ -240,7 +244,7 @@ impl Session {
         repeated.map(facts).collect()
     }
 
-    /// The groups that are behind, as far as the caller may see them.
+    /// The consumer groups that are behind, as far as the caller may see them.
     fn group_facts(&self, reports: &Reports) -> Vec<GroupFacts> {
         let groups = reports.answers.by_node.values().flat_map(|answer| &answer.groups);
         let visible = groups.filter(|group| self.may(Permission::SubscriptionsGet, &group.name));
@@ -260,7 +264,7 @@ impl Session {
         facts.collect()
     }
 
-    /// The partitions in which a group has never committed, as far as the caller may see them.
+    /// The partitions in which a consumer group has never committed an offset, as far as the caller may see them.
     fn uncommitted_facts(&self, reports: &Reports) -> Vec<UncommittedFacts> {
         let groups = reports.answers.by_node.values().flat_map(|answer| &answer.groups_without_commit);
         let facts = groups.filter(|group| self.may(Permission::SubscriptionsGet, &group.name)).filter_map(|group| {
@@ -281,10 +285,11 @@ impl Session {
         if !is_operator {
             return;
         }
+
         facts.held_level = status.upgrade_held.then_some(status.feature_level);
         for node in status.nodes.iter().filter(|it| it.answers) {
             let id = NodeId::new(node.node_id);
-            // Without a leader, every replica counts as lagging.
+            // Partitions without a leader are skipped, because the status lists all their replicas as lagging.
             let led = status.conditions.iter().filter(|it| it.leader_node_id != 0);
             let lagging = led.filter(|it| it.lagging_node_ids.contains(&node.node_id)).count() as u64;
             facts.lagging_replicas.extend((lagging > 0).then_some((id, lagging)));
@@ -303,6 +308,7 @@ impl Session {
             let problem = Some(node.certificate_problem.clone()).filter(|it| !it.is_empty());
             facts.certificate_problems.extend(problem.map(|it| (id, it)));
         }
+
         facts.nodes.extend(status.nodes.into_iter().map(|it| NodeFacts {
             id: NodeId::new(it.node_id),
             address: it.address,
@@ -312,6 +318,7 @@ impl Session {
             disk_bytes: it.disk_bytes,
             disk_free_bytes: it.disk_free_bytes,
         }));
+
         let listed = self.handle_list_transactions(v1::ListTransactionsRequest::default(), deadline).await;
         facts.pending.extend(listed.unwrap_or_default().transactions.into_iter().map(|it| PendingFacts {
             handle: Some(it.handle).filter(|handle| !handle.is_empty()),
@@ -381,7 +388,7 @@ fn tier_facts(topic: &TopicState, reports: &Reports) -> Vec<diagnosis::TierFacts
     facts.collect()
 }
 
-/// By zone, the groups that would lose their majority with it.
+/// For each zone, the names of the Raft groups that would lose their majority if that zone failed.
 fn zone_majorities(
     map: &ClusterMap,
     topics: &[&Arc<TopicState>],
@@ -401,7 +408,7 @@ fn zone_majorities(
     found
 }
 
-/// The dead letters that weren't redriven, in those of the topics that take dead letters.
+/// The number of dead letters that weren't redriven, for each of `topics` that is a subscription's dead-letter topic.
 fn dead_letters(map: &ClusterMap, topics: &[&Arc<TopicState>], reports: &Reports) -> BTreeMap<String, u64> {
     let ids: BTreeSet<_> = map.subscriptions.values().filter_map(|it| Some(it.dead_letter.as_ref()?.topic)).collect();
     let count = |topic: &TopicState| match map.subscription(&format!("{REDRIVE_PREFIX}{}", topic.name)) {

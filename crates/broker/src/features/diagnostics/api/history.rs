@@ -16,11 +16,13 @@ use crate::routing::peers::Traffic;
 use crate::session::Session;
 use crate::session::operations::unary_operations;
 
-/// The sum of the samples of one time.
+/// The sum of the samples that the nodes have taken at the same time.
 #[derive(Default)]
-struct Merged {
+struct MergedSample {
     point: v1::HistoryPoint,
+    /// A histogram of appends: their number, by the upper limit of their latency in microseconds.
     append_micros: BTreeMap<u64, u64>,
+    /// The number of nodes whose sample is included.
     nodes: usize,
 }
 
@@ -89,7 +91,7 @@ impl Session {
     }
 }
 
-/// Moves samples by the difference of the clocks, rounded to whole intervals.
+/// Converts the times of another node's samples to this node's clock, rounded to a multiple of [`SAMPLE_MS`].
 fn by_own_clock(mut answer: FetchHistoryResponse, now_ms: u64) -> FetchHistoryResponse {
     for sample in &mut answer.samples {
         let age_ms = answer.now_ms.saturating_sub(sample.time_ms);
@@ -99,7 +101,7 @@ fn by_own_clock(mut answer: FetchHistoryResponse, now_ms: u64) -> FetchHistoryRe
 }
 
 fn merge(answers: &[FetchHistoryResponse], nodes: usize, now_ms: u64) -> Vec<v1::HistoryPoint> {
-    let mut all: BTreeMap<u64, Merged> = BTreeMap::new();
+    let mut all: BTreeMap<u64, MergedSample> = BTreeMap::new();
     for sample in answers.iter().flat_map(|answer| &answer.samples) {
         let merged = all.entry(sample.time_ms).or_default();
         merged.nodes += 1;
@@ -112,9 +114,9 @@ fn merge(answers: &[FetchHistoryResponse], nodes: usize, now_ms: u64) -> Vec<v1:
             *merged.append_micros.entry(*limit).or_default() += count;
         }
     }
-    // Some nodes may not have taken the newest sample yet.
+    // The newest point is left out while it is incomplete, because some nodes may not have taken that sample yet.
     all.retain(|time_ms, merged| merged.nodes >= answers.len() || time_ms + SAMPLE_MS < now_ms);
-    let point = |(time_ms, merged): (u64, Merged)| v1::HistoryPoint {
+    let point = |(time_ms, merged): (u64, MergedSample)| v1::HistoryPoint {
         time: Some(convert::timestamp(time_ms)),
         publish_p50_seconds: quantile(&merged.append_micros, 0.5),
         publish_p99_seconds: quantile(&merged.append_micros, 0.99),
@@ -150,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_of_a_restarted_node_with_a_wrong_clock_join_those_of_the_same_time() {
+    fn samples_of_a_node_with_a_wrong_clock_are_merged_with_other_samples_of_the_same_age() {
         let answers = [answer(20_100, &[10_000, 15_000, 20_000]), answer(920_000, &[915_000])];
         let points = merge(&answers.map(|it| by_own_clock(it, 20_100)), 2, 20_100);
         let found = points.iter().map(|it| (it.time.map(|time| time.seconds), it.backlog_messages, it.partial));

@@ -1,4 +1,5 @@
-//! Collects the facts about Kafka clients: those that a node has refused, and consumer groups that read dead letters.
+//! Collects the facts about Kafka clients: which clients a node has refused, and which consumer groups read dead
+//! letters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,8 +83,8 @@ pub(super) async fn dead_letter_readers(broker: &Broker, map: &ClusterMap) -> Ve
     readers
 }
 
-/// The dead-letter topics of share groups that have the default name `SUBSCRIPTION.dlq`, each with its source. A user
-/// who has chosen another name knows of that topic.
+/// The dead-letter topics of share groups that have the default name `SUBSCRIPTION.dlq`, each with its source topic.
+/// Topics with other names are left out: a user who has chosen the name knows that the topic exists.
 fn automatic_dead_letter_topics(map: &ClusterMap) -> BTreeMap<String, String> {
     let mut sources = BTreeMap::new();
     for id in map.share_groups().values().flat_map(|group| group.subscriptions.values()) {

@@ -19,6 +19,7 @@ use crate::platform::limits::{PEER_CALLS_AT_ONCE, STATUS_TIMEOUT};
 use crate::routing::status::offsets;
 use crate::session::broker::Broker;
 
+/// Collects this node's part of a summary or a diagnosis. The node that serves the client adds up the parts.
 pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> FetchSummariesResponse {
     let map = broker.cluster.map.current();
     let baseline = broker.diagnostics.samples.baseline();

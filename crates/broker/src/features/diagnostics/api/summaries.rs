@@ -1,4 +1,4 @@
-//! Sums what the leaders report about topics and subscriptions.
+//! Asks all nodes about the partitions that they lead, and sums their reports for each topic and subscription.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +18,13 @@ use crate::session::Session;
 use crate::session::operations::unary_operations;
 use crate::session::reports::Answers;
 
-/// The reports of all nodes, with one leader for each partition.
+/// The reports of all nodes. If two nodes claim to lead a partition, only the report with the higher term is kept.
 pub(in crate::features::diagnostics) struct Reports {
-    /// Without their partitions and subscriptions.
+    /// The nodes' answers. Their lists of partitions and subscriptions have been moved to the two fields below.
     pub(super) answers: Answers<FetchSummariesResponse>,
-    /// By topic id and partition.
+    /// The leader's report on each partition, by topic id and partition index.
     partitions: BTreeMap<(u64, u32), LedPartition>,
-    /// By subscription id and partition.
+    /// The leader's report on each partition of a subscription, by subscription id and partition index.
     subscriptions: BTreeMap<(u64, u32), LedSubscription>,
 }
 
@@ -98,7 +98,7 @@ impl Reports {
             partitions.append(&mut answer.partitions);
             subscriptions.append(&mut answer.subscriptions);
         }
-        // Of two reports on a partition, the map keeps the later one.
+        // Of two reports on a partition, `collect` keeps the last one, so the higher term must come last.
         partitions.sort_by_key(|it| it.term);
         subscriptions.sort_by_key(|it| it.term);
         Self {
@@ -108,7 +108,8 @@ impl Reports {
         }
     }
 
-    /// The recent messages in each partition of a topic, if all are known.
+    /// The number of messages that each partition of a topic has received recently. `None` if a partition's number is
+    /// unknown.
     pub(super) fn growth(&self, topic: &TopicState) -> Option<Vec<u64>> {
         (0..topic.partition_count()).map(|index| self.partitions.get(&(topic.id.get(), index))?.growth).collect()
     }
@@ -185,7 +186,7 @@ fn add(sum: &mut v1::SubscriptionSummary, partition: &v1::SubscriptionSummary) {
     sum.redelivered_total += partition.redelivered_total;
     sum.dead_lettered_total += partition.dead_lettered_total;
     sum.lost_total += partition.lost_total;
-    // A stream is attached to each partition.
+    // Every partition counts the same subscriber, so a sum would count it several times.
     sum.subscribers = sum.subscribers.max(partition.subscribers);
     sum.consumer_count = sum.consumer_count.max(partition.consumer_count);
     sum.open_breakers += partition.open_breakers;

@@ -16,9 +16,11 @@ const REPORTED_MAX: usize = 1_000;
 
 #[derive(Default)]
 pub(crate) struct RecentExports {
-    /// The queue that each caller has last exported without `reads_jobs`.
+    /// The queue that each caller has last exported without the request field `reads_jobs`, which the backup and mirror
+    /// commands of older releases don't set.
     older: Mutex<Recent<String, TopicId>>,
-    /// The exports that have left skipped messages unsettled, by their topic and their `reads_jobs`.
+    /// The exports that reached a limit before they had settled all cancelled and skipped messages. The key is the
+    /// topic, and the export's value of `reads_jobs`.
     limited: Mutex<Recent<(TopicId, bool), ()>>,
 }
 
@@ -54,7 +56,7 @@ impl RecentExports {
     }
 }
 
-/// A map whose entries end after [`REPORTED_FOR`]. Beyond [`REPORTED_MAX`] entries, the oldest one is dropped.
+/// A map whose entries expire after [`REPORTED_FOR`]. Beyond [`REPORTED_MAX`] entries, the oldest one is dropped.
 struct Recent<K, V>(BTreeMap<K, (V, Instant)>);
 
 impl<K, V> Default for Recent<K, V> {
@@ -78,7 +80,7 @@ impl<K: Ord + Clone, V> Recent<K, V> {
         self.0.iter().min_by_key(|(_, (_, time))| *time).map(|(key, _)| key.clone())
     }
 
-    /// Drops the entries that have ended, and returns the others with their ages.
+    /// Drops the expired entries, and returns the remaining entries with their ages.
     fn current(&mut self) -> impl Iterator<Item = (&K, &V, Duration)> {
         self.0.retain(|_, (_, time)| time.elapsed() < REPORTED_FOR);
         self.0.iter().map(|(key, (value, time))| (key, value, time.elapsed()))
@@ -90,7 +92,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_caller_is_reported_until_its_time_ends_or_newer_callers_displace_it() {
+    async fn an_export_is_reported_until_it_expires_or_newer_exports_displace_it() {
         let exports = RecentExports::default();
         let is_reported = |caller: &str| exports.older().iter().any(|it| it.caller == caller);
         exports.note_older("key:first".to_owned(), TopicId::new(1));

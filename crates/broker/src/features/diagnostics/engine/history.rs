@@ -16,7 +16,8 @@ pub(crate) const SAMPLE_MS: u64 = 5_000;
 /// How long samples are kept.
 pub(crate) const HISTORY_MS: u64 = 3_600_000;
 
-/// Most entries of topics and subscriptions in all samples: 11 MB. Beyond it, the oldest samples keep only totals.
+/// The most entries for single topics and subscriptions in all samples together, which take 11 MB. Beyond this limit,
+/// the oldest samples keep only their totals.
 const ENTRIES_MAX: usize = 200_000;
 
 /// Current rates are averages over this many samples.
@@ -26,22 +27,25 @@ const RATE_SAMPLES: usize = 2;
 const ACTIVE_MS: u64 = 60_000;
 
 pub(crate) struct SampleHistory {
-    /// The origin of the samples' clock, which never jumps, and the time of day then.
+    /// The instant and the wall-clock time at which this history was created. Samples are timed by adding the elapsed
+    /// time to that wall-clock time, so their times never jump.
     started: (Instant, u64),
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The oldest first.
+    /// The samples, the oldest first.
     samples: VecDeque<Sample>,
+    /// The number of entries in all `samples`, which [`ENTRIES_MAX`] limits.
     entries: usize,
     /// The rates of routes in the last samples, the newest first.
     routed: VecDeque<BTreeMap<(SubscriptionId, TopicId), f64>>,
+    /// When each subscription last delivered or settled a message.
     active_ms: BTreeMap<SubscriptionId, u64>,
     /// When a subscriber at this node last used up a quota for reading.
     throttled_ms: BTreeMap<SubscriptionId, u64>,
-    /// The last two, the older first.
+    /// The last two baselines, the older one first.
     baselines: VecDeque<Arc<Baseline>>,
 }
 
@@ -49,7 +53,7 @@ struct Sample {
     time_ms: u64,
     total: Numbers,
     append_micros: Vec<(u64, u64)>,
-    /// `None`: they were dropped to save memory.
+    /// The numbers of each topic and subscription that had any activity. `None` if they were dropped to save memory.
     entries: Option<Box<[(Resource, Numbers)]>>,
 }
 
@@ -59,7 +63,7 @@ pub(crate) enum Resource {
     Subscription(SubscriptionId),
 }
 
-/// Rates per second, and gauges.
+/// The figures of one sample: three rates in messages per second, and two counts of messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Numbers {
     pub(crate) published: f64,
@@ -72,10 +76,10 @@ pub(crate) struct Numbers {
 /// The node's activity since the previous sample.
 #[derive(Default)]
 pub(crate) struct Measurement {
-    /// Without the resources that `total` shouldn't count, such as the audit log.
+    /// The sum of `resources`, except for the broker's own topics, such as the audit log, and for redrives.
     pub(crate) total: Numbers,
     pub(crate) resources: BTreeMap<Resource, Numbers>,
-    /// Batches by the upper limit of their latency in microseconds.
+    /// A histogram of appends. Each pair is the upper limit of a latency in microseconds, and a number of batches.
     pub(crate) append_micros: Vec<(u64, u64)>,
     /// Messages per second, by route and destination.
     pub(crate) routed: BTreeMap<(SubscriptionId, TopicId), f64>,
@@ -83,7 +87,8 @@ pub(crate) struct Measurement {
     pub(crate) active: BTreeSet<SubscriptionId>,
 }
 
-/// Counters at one time, to which findings compare the current ones.
+/// The node's counters at an earlier time. `quorate diagnose` compares the current counters with them, to see what has
+/// happened recently.
 pub(crate) struct Baseline {
     pub(crate) metrics: GetMetricsResponse,
     pub(crate) end_offsets: BTreeMap<GroupId, u64>,
@@ -111,7 +116,7 @@ impl SampleHistory {
         Self { started: (Instant::now(), wall_clock_ms), state: Mutex::default() }
     }
 
-    /// The time by the samples' clock.
+    /// The current time in milliseconds since the epoch. Unlike the wall clock, it never jumps.
     pub(crate) fn now_ms(&self) -> u64 {
         self.started.1.saturating_add(u64::try_from(self.started.0.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
@@ -150,7 +155,7 @@ impl SampleHistory {
         }
     }
 
-    /// The baseline before the last one; `None` until there are two.
+    /// The second newest baseline, which is old enough for a comparison. `None` until there are two.
     pub(crate) fn baseline(&self) -> Option<Arc<Baseline>> {
         self.state().baselines.iter().rev().nth(1).cloned()
     }
@@ -224,7 +229,7 @@ mod tests {
 
     use super::*;
 
-    /// Adds samples in which each of some topics gets one message per second.
+    /// Adds `samples` samples, in which each of `topics` topics gets one message per second.
     async fn run(activity: &SampleHistory, samples: u64, topics: u64) {
         for _ in 0..samples {
             tokio::time::advance(Duration::from_millis(SAMPLE_MS)).await;
@@ -248,7 +253,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_busy_topics_shorten_their_own_history_and_not_that_of_the_totals() {
+    async fn beyond_the_limit_on_entries_old_samples_keep_only_their_totals() {
         let activity = SampleHistory::new(0);
         run(&activity, 12, ENTRIES_MAX as u64 / 10).await;
         assert_eq!((count(&activity, true), count(&activity, false)), (12, 10));

@@ -17,7 +17,7 @@ use crate::access::caller::hide_keys;
 /// How long a client is reported after its last refusal.
 const REPORTED_FOR: Duration = Duration::from_mins(5);
 
-/// The most entries of a node.
+/// The most refused clients that a node remembers.
 const CLIENTS_MAX: usize = 100;
 
 /// The most entries of one address, so that a client that keeps changing its id doesn't displace all others.
@@ -59,7 +59,7 @@ struct RefusalEntry {
 }
 
 impl RefusedClients {
-    /// Records a refusal, and logs a warning unless the client has had one.
+    /// Records a refusal, and logs a warning unless one was already logged for this client and cause.
     pub(crate) fn note(&self, address: Option<IpAddr>, client_id: &str, request: &str, refusal: ClientRefusal) {
         let key = ClientKey { address, client_id: printable(client_id), refusal };
         let needs_warning = self.0.lock().record(key.clone(), request, Instant::now());
@@ -84,8 +84,8 @@ impl RefusedClients {
 }
 
 impl RefusalHistory {
-    /// Counts a refusal, and returns whether to log it. A client whose warning exceeds the limit gets it at a later
-    /// refusal.
+    /// Counts a refusal, and returns whether to log it. If [`WARNINGS_MAX`] suppresses a client's warning, the warning
+    /// is logged at a later refusal of that client.
     fn record(&mut self, key: ClientKey, request: &str, now: Instant) -> bool {
         self.expire(now);
         let position = self.entries.iter().position(|entry| entry.key == key);
@@ -113,7 +113,8 @@ impl RefusalHistory {
         self.warnings.retain(|time| now.duration_since(*time) < WARNING_PERIOD);
     }
 
-    /// Removes the oldest entry of an address that has reached its limit, or else the oldest one of a full node.
+    /// Makes room for an entry of `address`. If the address has reached its limit, its oldest entry is removed.
+    /// Otherwise the oldest entry of all is removed, if the history is full.
     fn make_room(&mut self, address: Option<IpAddr>) {
         let of_address = self.entries.iter().filter(|entry| entry.key.address == address).count();
         let displaced = if of_address >= CLIENTS_PER_ADDRESS_MAX {
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_displaces_only_its_own_clients_and_a_full_node_its_oldest() {
+    fn an_address_at_its_limit_evicts_its_own_entry_and_a_full_history_evicts_the_oldest() {
         let mut history = RefusalHistory::default();
         let now = Instant::now();
         refuse(&mut history, 0, "first", now);

@@ -1,5 +1,5 @@
-//! Lists a partition in the order of its index. A key's place there doesn't change with a put or a compaction, so each
-//! key is listed once, and its earlier values cost nothing.
+//! Lists a partition in the order of its index of keys. A key's place in the index doesn't change with a put or a
+//! compaction, so each key is listed once, and its earlier values are never read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::routing::batch_parts::corrupt;
 use crate::routing::read_budget::Decoder;
 use crate::session::Session;
 
-/// A page ends after this time or so many keys, however few match.
+/// A page ends after `PAGE_TIME`, or after it has examined `PAGE_KEYS_MAX` keys, even if few keys match the prefix.
 const PAGE_TIME: Duration = Duration::from_millis(250);
 const PAGE_KEYS_MAX: usize = 50_000;
 /// The fewest keys that one search of the index asks for.
@@ -40,11 +40,12 @@ struct Page<'a> {
     until: Instant,
 }
 
-/// The records that were read for the next rows; `None`: the record isn't listed.
-type Read = BTreeMap<Offset, Option<v1::KeyValue>>;
+/// The entries that were read ahead for the next rows of the index, by offset. `None` stands for a record that isn't
+/// listed: a tombstone, or a key without the request's prefix.
+type ReadAhead = BTreeMap<Offset, Option<v1::KeyValue>>;
 
 /// The result of adding some rows to a page.
-enum Added {
+enum AddResult {
     All,
     PageIsFull,
     /// A rewrite or retention has removed a record since the search. Its key may have a newer one.
@@ -78,17 +79,17 @@ pub(super) async fn page(
 impl Page<'_> {
     /// Fills the page. Returns whether the partition has no further keys.
     async fn fill(&mut self) -> Result<bool, ApiError> {
-        // One more key shows whether this is the last page.
+        // Asking for one key more than the page holds shows whether this is the last page.
         let most = KEYS_AT_ONCE_MIN.max(page_size(self.request) + 1);
         loop {
             let scope = self.group.index_scope();
             let found = self.group.last_events(&scope, self.below, most).await;
             let found = found.map_err(|error| ApiError::from_read(error, &self.partition.label()))?;
             match self.add_rows(&found.rows, &scope).await? {
-                Added::PageIsFull => return Ok(false),
-                Added::All if found.more_below.is_none() => return Ok(true),
-                Added::All => self.below = found.more_below,
-                Added::Outdated => {}
+                AddResult::PageIsFull => return Ok(false),
+                AddResult::All if found.more_below.is_none() => return Ok(true),
+                AddResult::All => self.below = found.more_below,
+                AddResult::Outdated => {}
             }
             self.keys += most;
             if self.keys >= PAGE_KEYS_MAX || Instant::now() >= self.until {
@@ -98,14 +99,14 @@ impl Page<'_> {
         }
     }
 
-    async fn add_rows(&mut self, rows: &[(u128, StreamRow)], scope: &IndexScope) -> Result<Added, ApiError> {
+    async fn add_rows(&mut self, rows: &[(u128, StreamRow)], scope: &IndexScope) -> Result<AddResult, ApiError> {
         let mut read = BTreeMap::new();
         for (at, (place, row)) in rows.iter().enumerate() {
             if let Some(record) = row.record().map_err(|error| corrupt(row.offset, &error.to_string()))? {
                 read.insert(row.offset, self.entry(row.offset, record));
             } else if !read.contains_key(&row.offset) {
                 if at > 0 && Instant::now() >= self.until {
-                    return Ok(Added::PageIsFull);
+                    return Ok(AddResult::PageIsFull);
                 }
                 self.read_ahead(&rows[at..], &mut read).await?;
             }
@@ -114,21 +115,22 @@ impl Page<'_> {
             if is_deleted || found.is_none() {
                 let now = self.group.index_scope();
                 if (now.copies, now.offsets.start) != (scope.copies, scope.offsets.start) {
-                    return Ok(Added::Outdated);
+                    return Ok(AddResult::Outdated);
                 } else if !is_deleted {
                     return Err(corrupt(row.offset, "its log entry is missing"));
                 }
             }
             if found.flatten().is_some_and(|entry| !is_deleted && !self.add(row.offset, entry)) {
-                return Ok(Added::PageIsFull);
+                return Ok(AddResult::PageIsFull);
             }
             self.below = Some(*place);
         }
-        Ok(Added::All)
+        Ok(AddResult::All)
     }
 
-    /// Reads the batch of the first row, and some of the next ones. Each is decoded once for all of its `rows`.
-    async fn read_ahead(&self, rows: &[(u128, StreamRow)], read: &mut Read) -> Result<(), ApiError> {
+    /// Reads the batch of the first row into `read`, and the batches of further rows as far as the limits on bytes and
+    /// time allow. A batch that holds several of the `rows` is decoded only once.
+    async fn read_ahead(&self, rows: &[(u128, StreamRow)], read: &mut ReadAhead) -> Result<(), ApiError> {
         let unread = rows.iter().map(|(_, row)| row).filter(|it| it.copy.is_none() && !read.contains_key(&it.offset));
         let mut places = Vec::from_iter(unread.map(|row| (row.index, row.base_offset(), row.offset)));
         let wanted = BTreeSet::from_iter(places.iter().map(|(.., offset)| *offset));

@@ -17,7 +17,7 @@ use crate::platform::limits::{LIST_BYTES, READ_BYTES_MIN};
 use crate::platform::partition::Partition;
 use crate::session::Session;
 
-/// A page ends after so many records or bytes of the log, however few match.
+/// A page ends after it has read this many records or bytes of the log, even if few of them are listed.
 const READ_RECORDS_MAX: usize = 50_000;
 const READ_BYTES_MAX: usize = 16 << 20;
 /// The most concurrent lookups in the index.
@@ -37,10 +37,12 @@ pub(super) async fn page(
     let until = |entries, partition, offset| {
         Ok(v1::ListValuesResponse { entries, next_page_token: MessageId::new(partition, offset).to_string() })
     };
+
     let mut entries = Vec::new();
     let mut bytes = 0;
     let mut read = (0, 0);
-    // The end of the log is looked up in each round, because the successor of a replaced record must be read.
+    // The end of the log is looked up again in each round. A record is skipped if its key has a newer one, so the list
+    // must also reach records that were appended after it began.
     loop {
         let scope = group.index_scope();
         next = group.first_kept(next.max(scope.offsets.start));
@@ -50,8 +52,10 @@ pub(super) async fn page(
         if read.0 >= READ_RECORDS_MAX || read.1 >= READ_BYTES_MAX {
             return until(entries, partition.id, next);
         }
+
         let batches = group.read_uncommitted(next, READ_BYTES_MIN).await.map_err(unreadable)?;
-        // Progress is published a moment after the state machine has changed.
+        // The Raft group publishes its progress a moment after its state machine has changed, so the read may have
+        // returned nothing. Yielding lets that task run before the next round.
         tokio::task::yield_now().await;
         for stored in batches.into_iter().take_while(|stored| stored.end_offset() <= scope.offsets.end) {
             let (mut records, _memory) = decoder.records(&stored, partition.id).await?;
@@ -59,6 +63,7 @@ pub(super) async fn page(
             records.retain(|(offset, it)| {
                 *offset >= next && it.ordering_key.starts_with(request.prefix.as_bytes()) && !is_tombstone(it)
             });
+
             for records in records.chunks(LOOKUPS_AT_ONCE) {
                 let lookups = records.iter().map(|(_, it)| group.last_event(StreamKey::of(&it.ordering_key), &scope));
                 let rows = try_join_all(lookups.collect::<Vec<_>>()).await.map_err(unreadable)?;
@@ -74,6 +79,7 @@ pub(super) async fn page(
                     entries.push(entry);
                 }
             }
+
             next = stored.end_offset();
             if read.0 >= READ_RECORDS_MAX || read.1 >= READ_BYTES_MAX {
                 break;

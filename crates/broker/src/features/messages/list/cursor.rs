@@ -11,11 +11,11 @@ use std::ops::Range;
 const FIRST_WINDOW_MESSAGES: usize = 8;
 const WINDOW_MESSAGES_MAX: usize = 1_024;
 
-/// After a window without messages, the next one has this many times its offsets.
+/// After a window without messages, the next window spans this many times as many offsets.
 const GAP_GROWTH: u64 = 4;
 
-/// A partition's turn depends on the publish times of this many messages. With only one, a message from a producer
-/// whose clock is behind would put the rest of its partition at the end of the list.
+/// The merge compares partitions by the latest publish time among this many of their next messages. With only one
+/// message, a producer whose clock is behind would put the rest of its partition at the end of the list.
 const COMPARED_MESSAGES: usize = 4;
 
 /// A message that was read, without its content.
@@ -23,7 +23,7 @@ const COMPARED_MESSAGES: usize = 4;
 pub(super) struct Entry {
     pub(super) offset: u64,
     pub(super) publish_ms: u64,
-    /// Its size in a page. `None`: it doesn't match the request.
+    /// The message's size in a page. `None` if the message doesn't match the request.
     pub(super) bytes: Option<usize>,
 }
 
@@ -35,9 +35,10 @@ pub(super) struct Window {
 
 /// The result of reading a [`Window`].
 pub(super) enum WindowContent {
-    /// All its messages, the oldest first. `first_offset` is the window's start, or the log's start if that is higher.
+    /// All messages of the window, the oldest first. `first_offset` is the window's start, or the log's start if that
+    /// is higher.
     Complete { first_offset: u64, entries: Vec<Entry> },
-    /// It has too many messages. The read has stopped at the one with this offset.
+    /// The window has more than `messages_max` messages. The read has stopped at the message with this offset.
     Overfull { offset: u64 },
 }
 
@@ -206,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_from_a_slow_clock_does_not_make_its_partition_old() {
+    fn one_early_publish_time_does_not_lower_the_time_of_its_partition() {
         let times = [(0, 500), (1, 510), (2, 7)];
         let entries = Vec::from_iter(times.map(|(offset, publish_ms)| Entry { offset, publish_ms, bytes: None }));
         let window = Window { offsets: 0..3, messages_max: FIRST_WINDOW_MESSAGES };

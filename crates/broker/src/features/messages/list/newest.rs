@@ -9,7 +9,7 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use quorate_model::{Offset, Reason};
 
 use super::cursor::{Cursor, Entry, Window, WindowContent};
-use super::{Listed, Page, Wanted};
+use super::{Criteria, ListedMessage, Page};
 use crate::log::convert::packing::encoded_bytes;
 use crate::log::convert::paging;
 use crate::log::read::{Fetch, Fetched, Start};
@@ -22,14 +22,15 @@ use crate::session::Session;
 /// Begins a page token. The rest is the [`Cursor::end`] of each partition, in hexadecimal and separated by dots.
 const TOKEN_PREFIX: &str = "below:";
 
-/// The merge reads one window at a time, and each read may be a call to another node. A page ends after this many.
+/// The merge reads one window at a time, and each read may be a call to another node. A page ends after this many
+/// reads.
 const MERGE_READS_MAX: usize = 200;
 
 /// One partition of the merge.
 struct Source {
     partition: Partition,
     cursor: Cursor,
-    /// The offsets of its messages in the page, each with its position there.
+    /// The offsets of this partition's messages that were chosen for the page, each with its position in the page.
     chosen: BTreeMap<u64, usize>,
 }
 
@@ -39,7 +40,7 @@ impl Session {
         &self,
         page: &mut Page,
         partitions: Vec<Partition>,
-        wanted: &Wanted,
+        wanted: &Criteria,
         start: Start,
         page_token: &str,
         deadline: Deadline,
@@ -56,7 +57,8 @@ impl Session {
             self.open_merge_source(partition, start, end, wanted, deadline).await
         });
         let opened: Result<Vec<Source>, ApiError> = opening.buffered(PEER_CALLS_AT_ONCE).try_collect().await;
-        // The token has an offset beyond the end of a log. The error must name the token that the caller has sent.
+        // This error means that the token has an offset beyond the end of a log. It is replaced, because it must name
+        // the token that the caller has sent.
         let mut sources = opened.map_err(|error| match error.reason() {
             Reason::InvalidPageToken => paging::invalid_token(page_token),
             _ => error,
@@ -64,7 +66,7 @@ impl Session {
 
         self.choose_newest(&mut sources, page.size_max, wanted, deadline).await?;
 
-        let mut by_position = BTreeMap::<usize, Listed>::new();
+        let mut by_position = BTreeMap::<usize, ListedMessage>::new();
         for source in &sources {
             by_position.extend(self.read_chosen(source, wanted, deadline).await?);
         }
@@ -80,7 +82,7 @@ impl Session {
         partition: Partition,
         start: Start,
         end: Option<u64>,
-        wanted: &Wanted,
+        wanted: &Criteria,
         deadline: Deadline,
     ) -> Result<Source, ApiError> {
         let end = match end {
@@ -100,12 +102,13 @@ impl Session {
         Ok(source)
     }
 
-    /// Chooses the messages of one page. Each is the next one of the partition with the latest time.
+    /// Chooses the messages of one page. Each step takes the next message of the partition whose [`Cursor::time_ms`] is
+    /// the latest.
     async fn choose_newest(
         &self,
         sources: &mut [Source],
         size_max: usize,
-        wanted: &Wanted,
+        wanted: &Criteria,
         deadline: Deadline,
     ) -> Result<(), ApiError> {
         let mut by_time = BinaryHeap::<(u64, usize)>::new();
@@ -138,11 +141,11 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the number of windows that it has read.
+    /// Reads windows until the source's cursor can tell its next message. Returns the number of windows that were read.
     async fn read_needed_windows(
         &self,
         source: &mut Source,
-        wanted: &Wanted,
+        wanted: &Criteria,
         deadline: Deadline,
     ) -> Result<usize, ApiError> {
         let mut reads = 0;
@@ -158,7 +161,7 @@ impl Session {
         &self,
         partition: &Partition,
         window: &Window,
-        wanted: &Wanted,
+        wanted: &Criteria,
         deadline: Deadline,
     ) -> Result<WindowContent, ApiError> {
         let Fetch { start, mut content, .. } =
@@ -195,9 +198,9 @@ impl Session {
     async fn read_chosen(
         &self,
         source: &Source,
-        wanted: &Wanted,
+        wanted: &Criteria,
         deadline: Deadline,
-    ) -> Result<Vec<(usize, Listed)>, ApiError> {
+    ) -> Result<Vec<(usize, ListedMessage)>, ApiError> {
         let Source { partition, chosen, .. } = source;
         let (Some((&first, _)), Some((&last, _))) = (chosen.first_key_value(), chosen.last_key_value()) else {
             return Ok(Vec::new());

@@ -1,4 +1,5 @@
-//! Finds the messages that routes, transactions and dead letters have made of a traced message.
+//! Finds the copies of a traced message: the messages that a route forwarded, that a transaction published while it
+//! acknowledged the message, or that became its dead letter.
 //!
 //! The log entry that acknowledged the message holds the new messages, but not their offsets. They are found by their
 //! time and content in the destination's log.
@@ -28,8 +29,9 @@ const COPIES_MAX: usize = 20;
 /// The most bytes of transactions that one trace keeps while it searches the log.
 pub(super) const KEPT_BYTES_MAX: usize = 16 << 20;
 
-/// The transactions that acknowledged the message in one subscription, by the index of their event. There is one for
-/// each seek. `None`: it didn't fit into [`KEPT_BYTES_MAX`].
+/// The transactions that acknowledged the message in one subscription, by the index of their event in the history.
+/// There can be several, because a seek has the message delivered again. `None` stands for a transaction that didn't
+/// fit into [`KEPT_BYTES_MAX`].
 #[derive(Clone, Default)]
 pub(super) struct Commits(BTreeMap<usize, Option<PartitionCommand>>);
 
@@ -55,16 +57,16 @@ impl Commits {
     }
 }
 
-/// The first [`COPIES_MAX`] copies of one subscription, and the number of the others.
+/// The first [`COPIES_MAX`] copies that one subscription has made, and the number of further copies.
 #[derive(Default)]
 pub(super) struct Copies {
-    made: Vec<Made>,
+    made: Vec<MessageCopy>,
     omitted: u64,
 }
 
 impl Copies {
     /// Adds a copy. `make` is called only if it is within the limit.
-    fn add(&mut self, make: impl FnOnce() -> Option<Made>) {
+    fn add(&mut self, make: impl FnOnce() -> Option<MessageCopy>) {
         if self.made.len() < COPIES_MAX {
             self.made.extend(make());
         } else {
@@ -73,20 +75,20 @@ impl Copies {
     }
 }
 
-/// A message that was made of the traced one.
+/// A copy of the traced message, whose offset isn't known yet.
 #[derive(Clone)]
-struct Made {
+struct MessageCopy {
     kind: &'static str,
     to: PartitionId,
-    /// The message. Of a dead letter, only its time and the attributes that identify it.
+    /// The copy's content. For a dead letter, this has only the time and the attributes that identify it.
     record: Record,
-    /// How many equal messages come before it.
+    /// The number of equal messages that precede the copy in its partition, which the search must skip.
     equal_before: usize,
 }
 
 const DEAD_LETTER: &str = "dead_letter";
 
-impl Made {
+impl MessageCopy {
     /// The message at a position of a batch.
     fn at(kind: &'static str, to: PartitionId, batch: &[Record], position: usize) -> Option<Self> {
         let record = batch.get(position)?.clone();
@@ -104,8 +106,8 @@ impl Made {
 }
 
 impl Tracer<'_> {
-    /// Lists the messages that one subscription has made of `record`. A transaction that wasn't kept, or for which
-    /// there is no time, counts as one omitted copy.
+    /// Lists the copies that one subscription has made of `record`. A transaction counts as one omitted copy if it
+    /// wasn't kept, or if the deadline has passed.
     pub(super) fn copies(
         &self,
         (info, position): (&SubscriptionInfo, Position),
@@ -143,7 +145,7 @@ impl Tracer<'_> {
         record: &Record,
         transaction: &Transaction,
         more: &[PartitionId],
-    ) -> Result<Vec<Made>, BatchError> {
+    ) -> Result<Vec<MessageCopy>, BatchError> {
         let inputs = transaction.acknowledged.as_ref().map_or(&[][..], |it| &it.positions);
         let map = self.session.cluster.map.current();
         let route = map.routes.get(&info.id);
@@ -154,16 +156,17 @@ impl Tracer<'_> {
         let mut made = Vec::new();
         for (to, batch) in &transaction.batches {
             let records = records_of(batch)?;
-            // A batch with all messages has them in order. Otherwise the rule shows what the copy looks like.
+            // A batch with a copy of every input has the copies in the order of the inputs. In a smaller batch, the
+            // copy is found by applying the route's rule to the traced message, and comparing contents.
             let found = if records.len() == inputs.len() {
                 inputs.iter().position(|input| *input == position)
             } else {
                 expected.as_ref().and_then(|expected| records.iter().position(|it| has_same_content(it, expected)))
             };
-            made.extend(found.and_then(|found| Made::at("route", *to, &records, found)));
+            made.extend(found.and_then(|found| MessageCopy::at("route", *to, &records, found)));
         }
         if let Some(first) = made.first().cloned() {
-            made.extend(more.iter().map(|to| Made { to: *to, ..first.clone() }));
+            made.extend(more.iter().map(|to| MessageCopy { to: *to, ..first.clone() }));
         }
         if route.is_some_and(|route| route.strategy != Strategy::All) && inputs.len() > 1 {
             made.truncate(1);
@@ -171,7 +174,7 @@ impl Tracer<'_> {
         Ok(made)
     }
 
-    /// Adds the messages of the transaction that acknowledged the traced one.
+    /// Adds the messages that were published by the transaction that acknowledged the traced message.
     fn add_published(
         &self,
         info: &SubscriptionInfo,
@@ -189,13 +192,13 @@ impl Tracer<'_> {
             let Some((to, batch)) = found else { continue };
             let records = records_of(batch)?;
             let positions = (output.position as usize..records.len()).take(output.count as usize);
-            positions.for_each(|position| copies.add(|| Made::at("transaction", to, &records, position)));
+            positions.for_each(|position| copies.add(|| MessageCopy::at("transaction", to, &records, position)));
         }
         Ok(())
     }
 
-    /// A dead letter keeps the time of its message, and names its origin.
-    fn dead_letter(&self, info: &SubscriptionInfo, record: &Record, equal_before: usize) -> Option<Made> {
+    /// Describes the message's dead letter, which has the message's time, and attributes that name its origin.
+    fn dead_letter(&self, info: &SubscriptionInfo, record: &Record, equal_before: usize) -> Option<MessageCopy> {
         let map = self.session.cluster.map.current();
         let topic = map.topic_by_id(info.dead_letter.as_ref()?.topic)?;
         let producer = DeadLetterOutbox::producer(info.id, self.partition.id);
@@ -206,7 +209,7 @@ impl Tracer<'_> {
             ("quorate.source_offset", self.offset.to_string()),
         ];
         let record = Record::new(record.timestamp_ms, "", origin.map(|(name, value)| (name.to_owned(), value)), "");
-        Some(Made { kind: DEAD_LETTER, to: PartitionId::new(topic.id, index), record, equal_before })
+        Some(MessageCopy { kind: DEAD_LETTER, to: PartitionId::new(topic.id, index), record, equal_before })
     }
 
     /// Looks up the ids of the copies, and returns them with the number of the omitted ones.
@@ -226,7 +229,7 @@ impl Tracer<'_> {
         (join_all(locating).await, omitted)
     }
 
-    async fn locate(&self, copy: Made, partition: Partition, until: Deadline) -> v1::TraceCopy {
+    async fn locate(&self, copy: MessageCopy, partition: Partition, until: Deadline) -> v1::TraceCopy {
         let found = until.limit(self.search_for(&copy, &partition, until)).await;
         let offset = found.ok().and_then(Result::ok).flatten();
         v1::TraceCopy {
@@ -239,7 +242,7 @@ impl Tracer<'_> {
 
     async fn search_for(
         &self,
-        copy: &Made,
+        copy: &MessageCopy,
         partition: &Partition,
         until: Deadline,
     ) -> Result<Option<Offset>, ApiError> {

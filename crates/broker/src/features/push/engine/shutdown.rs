@@ -11,10 +11,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::warn;
 
-/// How long a shutdown waits for the workers after it has abandoned their requests. They may still be settling others.
+/// How long a shutdown waits for the workers after it has abandoned their requests. They may still be settling the
+/// messages whose responses did arrive.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
 
-/// The push workers of a node, and the two steps of their end.
+/// Tracks the push workers of a node, and signals the two steps of their shutdown.
 #[derive(Default)]
 pub(crate) struct PushShutdown {
     pub(crate) workers: TaskTracker,

@@ -65,7 +65,8 @@ impl Outgoing<'_> {
         PushRequest { url, headers, body }
     }
 
-    /// Google's format. Its receivers read either spelling of the id and the time.
+    /// The body in the format of Google's Pub/Sub. It has the id and the time in both spellings, because receivers read
+    /// either one.
     fn wrapped(&self) -> Bytes {
         let record = &self.delivery.record;
         let id = self.message_id();
@@ -90,7 +91,8 @@ impl Outgoing<'_> {
         body.to_string().into()
     }
 
-    /// Data that is JSON is embedded as it is, so that no number loses digits.
+    /// The body as a CloudEvent. Data that is JSON is embedded as text without being parsed, so that no number loses
+    /// digits.
     fn cloud_event(&self) -> Bytes {
         let record = &self.delivery.record;
         let mut event = json!({
@@ -123,7 +125,7 @@ impl Outgoing<'_> {
         format!(r#"{body},"data":{text}}}"#).into()
     }
 
-    /// Adds the attributes, and the metadata under Google's names.
+    /// Adds the message's attributes as headers, and its metadata under the header names that Google's Pub/Sub uses.
     fn add_metadata(&self, headers: &mut HeaderMap) {
         for (name, value) in &self.delivery.record.attributes {
             // Some servers read an underscore as a hyphen.

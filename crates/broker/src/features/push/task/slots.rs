@@ -8,7 +8,8 @@ use quorate_model::access::Caller;
 use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo, TopicUse};
 use tokio::sync::watch;
 
-/// An owner may hold this many times the slots that are still free.
+/// A holder gets another slot only while it has fewer than this many times the free slots. So no single holder can take
+/// them all.
 const HELD_PER_FREE: usize = 2;
 
 /// The owner of a subscription, or the subscription itself if it has none.
@@ -18,6 +19,7 @@ pub(super) enum Holder {
     Subscription(SubscriptionId),
 }
 
+/// The limit on a node's concurrent push requests. Each request occupies one slot.
 pub(super) struct Slots {
     free: watch::Sender<usize>,
     holders: Mutex<BTreeMap<Holder, Weak<SlotHolder>>>,
@@ -26,7 +28,7 @@ pub(super) struct Slots {
 /// One holder's access to the slots.
 pub(super) struct SlotHolder {
     free: watch::Sender<usize>,
-    /// Changes only while `free` is locked.
+    /// The number of slots that this holder has. It changes only while `free` is locked.
     held: Mutex<usize>,
     /// The holder's requests wait here in order, so that a free slot wakes only the first.
     queue: tokio::sync::Mutex<()>,
@@ -65,7 +67,8 @@ impl SlotHolder {
         let mut changes = self.free.subscribe();
         loop {
             let mut is_taken = false;
-            // Taking a slot gives nobody another, so it wakes nobody.
+            // The closure returns `false`, so that no waiting request is woken: fewer free slots can't help any of
+            // them.
             self.free.send_if_modified(|free| {
                 let mut held = self.held.lock();
                 is_taken = *held < HELD_PER_FREE * *free;
@@ -78,7 +81,7 @@ impl SlotHolder {
             if is_taken {
                 return Slot(self);
             }
-            // `self.free` keeps the channel open.
+            // This can't fail, because `self.free` is a sender of the channel.
             let _ = changes.changed().await;
         }
     }

@@ -34,7 +34,8 @@ use crate::session::broker::Broker;
 /// How much longer a lease lasts than the timeout of its request. The message must not be redelivered meanwhile.
 const LEASE_MARGIN_MS: u64 = 5_000;
 
-/// The backoff of a subscription whose retry policy has none. A failing endpoint would be called in a tight loop.
+/// The backoff of a subscription whose retry policy has none. Without it, a failing endpoint would be called in a tight
+/// loop.
 const BACKOFF: RetryPolicy = RetryPolicy::Exponential { minimum_ms: 100, maximum_ms: 60_000, jitter_percent: 20 };
 
 /// The longest `Retry-After` that is obeyed.
@@ -45,7 +46,7 @@ pub(super) struct Worker {
     transport: Arc<dyn Transport>,
     /// The owner's share of the node's request slots.
     requests: Arc<SlotHolder>,
-    /// One more slot, so that the hanging endpoints of other subscriptions can't stop this one.
+    /// A slot of the worker's own, so that it can still post while hanging endpoints occupy all shared slots.
     own_request: Semaphore,
     /// The subscription as it was at the start. Each request uses its current settings.
     subscription: Arc<SubscriptionInfo>,
@@ -79,21 +80,25 @@ impl Worker {
 
     /// Posts messages until `stopping` is cancelled, then finishes the requests in flight.
     ///
-    /// A worker without partitions stops itself, but only once it has no open request. A stopped worker takes no new
-    /// partition, and its replacement starts only after those requests.
+    /// When this node no longer leads any partition, the worker stops itself, but only once it has no request in
+    /// flight. Stopping earlier would delay a partition that comes back: a stopped worker takes no new partition, and
+    /// its replacement starts only after those requests have ended.
     pub(super) async fn run(self: Arc<Self>, stopping: CancellationToken) {
         let dispatch = &self.broker.dispatch;
-        // The credit is the limit on concurrent requests.
+        // Each request spends one message of credit until it has ended, which limits the concurrent requests.
         let window = CreditWindow::new(Credit { messages: self.push.max_concurrency.into(), bytes: CREDIT_BYTES_MAX });
-        // The worker never reports prefetch progress, so only its nacks count as attempts.
+        // The worker never reports prefetch progress, so all its deliveries look prefetched. A delivery then counts as
+        // a failed attempt only if the worker nacks it.
         let (mut session, mut events) = dispatch.session(window.clone(), Some(PrefetchProgress::default()));
         session.one_per_key = true;
         session.keeps_leases = true;
         session.identity = ConsumerIdentity::of_broker(ConsumerKind::Push, self.broker.cluster.node);
+
         let mut attached = Attachments::of(dispatch, &self.subscription, Vec::new(), &session, Routing::Direct);
         let mut posts = JoinSet::new();
         let mut checks = interval(EVERY);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 biased;
@@ -118,9 +123,11 @@ impl Worker {
                 },
             }
         }
+
         window.empty();
         drop(session);
-        // The leases may have moved to another leader, so only a nack returns these messages.
+        // Messages that were delivered but not posted are returned with a nack, which `deliver` sends because the
+        // worker is stopping. Detaching isn't enough, because their leases may have moved to another leader.
         for unposted in attached.detach(events).await {
             posts.spawn(Arc::clone(&self).deliver(unposted, stopping.clone()));
         }
@@ -137,23 +144,26 @@ impl Worker {
         let controls = map.controls(subscription.id);
         let is_wanted = !controls.paused && controls.push.as_ref() == Some(&self.push) && !stopping.is_cancelled();
         drop(map);
+
         let resume_at = *self.resume_at.borrow();
         if !is_wanted || resume_at > Instant::now() {
             drop(permit);
             self.settle(&AckAction::Nack(Return::Untouched), delivery.ack_id).await;
-            // The credit stays spent meanwhile, so no other message is delivered for it.
+            // This delivery's credit stays spent during the pause, so the worker gets no other message in its place.
             stopping.run_until_cancelled(sleep_until(resume_at)).await;
             return;
         }
+
         let timeout_ms = subscription.ack_deadline_ms;
-        // The lease may have ended during the wait for the permit.
+        // The lease is extended to cover the request. That fails if it has ended during the wait for the permit.
         let for_ms = (timeout_ms + LEASE_MARGIN_MS).min(ACK_DEADLINE_MS_MAX);
         if !self.settle(&AckAction::Extend { for_ms }, delivery.ack_id).await {
-            // Without an answer, the lease may still exist.
+            // If the extension got no answer, the lease may still exist, so the message is returned.
             drop(permit);
             self.settle(&AckAction::Nack(Return::Untouched), delivery.ack_id).await;
             return;
         }
+
         let now_ms = self.broker.cluster.env.wall_clock_ms();
         let outgoing = Outgoing { subscription: &subscription, topic: topic.as_str(), delivery: &delivery, now_ms };
         let posting = self.transport.post(outgoing.request(self.url.clone(), &self.push));
@@ -166,6 +176,7 @@ impl Worker {
             self.broker.push.shutdown.count_abandoned_request();
             return;
         };
+
         let mut is_throttled = false;
         if let Ok(Ok(response)) = &response
             && let Some(pause) = retry_after(response, self.broker.cluster.env.wall_clock_ms())
@@ -173,6 +184,7 @@ impl Worker {
             self.resume_at.send_modify(|at| *at = (Instant::now() + pause).max(*at));
             is_throttled = response.status == StatusCode::TOO_MANY_REQUESTS && !pause.is_zero();
         }
+
         let (counter, error) = match response.map(|response| response.map(|response| response.status)) {
             Ok(Ok(status)) if status.is_success() => (&self.counters.acknowledged, None),
             Ok(Ok(status)) => (&self.counters.refused, Some(format!("push: HTTP {status}"))),
@@ -249,7 +261,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_worker_has_a_slot_while_another_holds_all_shared_ones() {
+    async fn a_worker_gets_its_own_slot_while_another_worker_holds_all_shared_slots() {
         let shared = Slots::new(3).holder(Holder::Subscription(quorate_model::SubscriptionId::new(1)));
         let hanging = Semaphore::new(1);
         let healthy = Semaphore::new(1);

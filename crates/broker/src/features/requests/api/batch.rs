@@ -1,4 +1,4 @@
-//! `BatchSendRequests`: independent requests that share a call.
+//! `BatchSendRequests`: sends several independent requests with one call, and streams their results.
 
 use std::time::Duration;
 
@@ -24,11 +24,12 @@ use crate::session::{Responses, Session};
 /// 4 MiB.
 const RESPONSE_BYTES: usize = 256 << 10;
 
-/// A reply up to this size needs no reservation, so it is never dropped. A batch holds at most 400 KiB of them.
+/// A reply up to this size needs no reservation of memory, so it is never dropped. The small replies of one batch take
+/// at most 400 KiB.
 const SMALL_REPLY_BYTES: usize = 4 << 10;
 
-/// How long a larger reply waits for a reservation, and how often it tries. Earlier replies release theirs when the
-/// client reads them.
+/// How long a larger reply waits for a reservation of memory, and the pause between its tries. Earlier replies release
+/// their reservations when the client reads them.
 const RESERVE_WAIT: Duration = Duration::from_secs(2);
 const RESERVE_PAUSE: Duration = Duration::from_millis(20);
 
@@ -53,6 +54,7 @@ impl Session {
             return Err(ApiError::invalid(Reason::InvalidArgument, "requests", &requests.len(), &expected)
                 .with("limit", &BATCHED_REQUESTS_MAX));
         }
+
         let send = |(index, request)| {
             let session = self.fork();
             async move {
@@ -73,6 +75,7 @@ impl Session {
             }
         };
         let mut results: FuturesUnordered<_> = (0..).zip(requests).map(send).collect();
+
         // A task runs the requests, so that they finish and time out even while the client doesn't read. The channel
         // holds at most one result for each request.
         let (finished, unread) = mpsc::unbounded_channel::<Unread>();
@@ -88,6 +91,7 @@ impl Session {
                 }
             }
         });
+
         let next = |mut unread| async move { next_response(&mut unread).await.map(|response| (Ok(response), unread)) };
         Ok(stream::unfold(unread, next).boxed())
     }
@@ -96,7 +100,8 @@ impl Session {
 /// Reserves the memory of a reply, unless it is small.
 ///
 /// # Errors
-/// `MESSAGE_TOO_LARGE`, as for a gathered reply that is dropped. `OVERLOADED` would make clients repeat the request.
+/// Fails with `MESSAGE_TOO_LARGE` if no memory becomes free in time, like a reply that `GatherReplies` drops. The
+/// reason isn't `OVERLOADED`, because clients would then repeat a request that was executed.
 async fn reserve_reply<R>(bytes: usize, reserve: impl Fn(usize) -> Result<R, ApiError>) -> Result<Option<R>, ApiError> {
     if bytes <= SMALL_REPLY_BYTES {
         return Ok(None);
@@ -115,7 +120,8 @@ async fn reserve_reply<R>(bytes: usize, reserve: impl Fn(usize) -> Result<R, Api
     }
 }
 
-/// Waits for a result, and adds those that are ready up to the size of a response. Releases their reservations.
+/// Waits for one result, and adds further results that are ready, up to the size of a response. Their reservations of
+/// memory are released.
 async fn next_response(unread: &mut mpsc::UnboundedReceiver<Unread>) -> Option<v1::BatchSendRequestsResponse> {
     let (first, _) = unread.recv().await?;
     let mut bytes = first.encoded_len();

@@ -1,4 +1,4 @@
-//! The stream of one replier.
+//! Serves the stream of one replier: sends it requests, and passes its answers to the senders that wait for them.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{REPLIER_ID, check_size, no_reply};
-use crate::features::requests::engine::{Asked, Replier};
+use crate::features::requests::engine::{PendingRequest, Replier};
 use crate::platform::background::spawn_scoped;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{REPLY_ERROR_BYTES_MAX, REQUESTS_AT_ONCE_MAX, STREAM_RESPONSES, STREAM_STALL};
@@ -76,7 +76,8 @@ struct Stream {
     replier: Option<Replier>,
     concurrency: usize,
     /// Requests that the replier is handling, by number. Dropping one signals to its sender that the replier is gone.
-    asked: BTreeMap<u64, Asked>,
+    asked: BTreeMap<u64, PendingRequest>,
+    /// The number of the last request that was sent to the replier.
     last: u64,
     outbound: Outbound,
 }
@@ -90,15 +91,15 @@ impl Stream {
             }
             let has_room = self.asked.len() < self.concurrency;
             tokio::select! {
-                said = inbound.next() => match said {
-                    Some(Ok(said)) => match self.hear(said) {
+                received = inbound.next() => match received {
+                    Some(Ok(received)) => match self.handle_message(received) {
                         Ok(()) => {}
                         Err(error) => break Some(error),
                     },
                     None | Some(Err(_)) => return,
                 },
                 asked = next(self.replier.as_ref()), if has_room => {
-                    if !self.pass_on(asked).await {
+                    if !self.send_to_replier(asked).await {
                         return;
                     }
                 }
@@ -113,7 +114,7 @@ impl Stream {
     }
 
     /// Sends a request to the replier. Returns whether that succeeded.
-    async fn pass_on(&mut self, asked: Asked) -> bool {
+    async fn send_to_replier(&mut self, asked: PendingRequest) -> bool {
         self.last += 1;
         let v1::SendRequestRequest { data, attributes, .. } = asked.request.clone();
         // Rounds up, so that the replier doesn't time out before the deadline.
@@ -123,8 +124,8 @@ impl Stream {
         self.outbound.send_timeout(Ok(request), STREAM_STALL).await.is_ok()
     }
 
-    fn hear(&mut self, said: v1::ReplyRequest) -> Result<(), ApiError> {
-        let answer = match said.message {
+    fn handle_message(&mut self, received: v1::ReplyRequest) -> Result<(), ApiError> {
+        let answer = match received.message {
             Some(Message::Answer(answer)) => answer,
             Some(Message::Close(_)) => {
                 self.replier = None;
@@ -157,7 +158,7 @@ impl Stream {
     }
 }
 
-async fn next(replier: Option<&Replier>) -> Asked {
+async fn next(replier: Option<&Replier>) -> PendingRequest {
     match replier {
         Some(replier) => replier.next().await,
         None => std::future::pending().await,

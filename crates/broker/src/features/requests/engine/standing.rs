@@ -1,13 +1,16 @@
-//! [`Standing`]: a replier's recent results, and when one that keeps failing gets a probe (ADR 0105).
+//! [`Standing`]: a replier's recent results. A replier that keeps failing gets no requests, except for an occasional
+//! probe that shows whether it works again (ADR 0105).
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A replier is failing after so many errors in a row. It is reliable with fewer in its last 8 answers.
+/// A replier is failing after this many errors in a row. It is reliable if its last 8 answers have fewer errors than
+/// this.
 const FAILURES_MIN: u32 = 3;
 
-/// A probe is a client's request, and may fail. So one is due only after this many others, and a pause that doubles.
+/// A probe is a client's real request, which may fail. So a probe is due only after this many other requests, and after
+/// a pause that doubles with each error.
 const REQUESTS_PER_PROBE: u64 = 30;
 const PROBE_PAUSE_MIN: Duration = Duration::from_millis(250);
 const PROBE_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -21,8 +24,9 @@ pub(super) struct Standing {
     pub(super) in_flight: usize,
     /// One bit for each of the latest answers. A set bit is an error.
     failures: u8,
+    /// The number of errors since the last success.
     streak: u32,
-    /// The time of the last error or probe, and the name's count of requests then.
+    /// The time of the last error or probe, and the number of requests that the replier's name had got by then.
     tried: (Instant, u64),
 }
 
@@ -39,7 +43,7 @@ impl Standing {
         self.failures.count_ones() < FAILURES_MIN
     }
 
-    /// `requests` counts those of the replier's name.
+    /// Records an answer. `requests` is the number of requests that the replier's name has got so far.
     pub(super) fn count_answer(&mut self, has_failed: bool, requests: u64) {
         self.in_flight = self.in_flight.saturating_sub(1);
         self.failures = self.failures << 1 | u8::from(has_failed);
@@ -49,7 +53,7 @@ impl Standing {
         }
     }
 
-    /// Returns whether a failing replier gets the next request.
+    /// Returns whether this replier is failing and due for a probe. If so, the probe counts as begun.
     pub(super) fn begin_probe(&mut self, requests: u64) -> bool {
         let doublings = self.streak.saturating_sub(FAILURES_MIN).min(8);
         let pause = (PROBE_PAUSE_MIN * (1 << doublings)).min(PROBE_PAUSE_MAX);

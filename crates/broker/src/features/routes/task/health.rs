@@ -1,4 +1,4 @@
-//! Which destinations a route with `skip_unhealthy` avoids.
+//! Decides which destinations a route with `skip_unhealthy` avoids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo, TopicId};
 
 use crate::session::broker::Broker;
 
-/// The subscriptions of the destinations of all routes with `skip_unhealthy` whose source has a replica here. A new
-/// leader then knows their health from its first message on.
+/// The subscriptions whose health this node must fetch: those of the destinations of each route with `skip_unhealthy`
+/// whose source has a replica here. Followers fetch it too, so that a new leader knows it before its first message.
 pub(crate) fn watched<'a>(broker: &Broker, map: &'a ClusterMap) -> BTreeMap<SubscriptionId, &'a SubscriptionInfo> {
     let is_here = |route: SubscriptionId| {
         let source = map.subscription_by_id(route).and_then(|it| map.topic_by_id(it.topic));

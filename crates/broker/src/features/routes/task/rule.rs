@@ -31,8 +31,9 @@ pub(crate) struct Rule {
     remove: Vec<String>,
     ordering_key: Option<Template>,
     data: Option<Template>,
+    /// The destination whose turn it was last, with the strategy `Turns`.
     turn: usize,
-    /// The cost of the expressions since it was last taken.
+    /// The cost of evaluating the expressions since the last [`Rule::take_cost`].
     cost: AtomicUsize,
     /// Topics that have leaders but take no messages now.
     pub(crate) blocked: BTreeSet<TopicId>,
@@ -52,14 +53,14 @@ pub(crate) enum Unroutable {
     /// The route has changed, and a destination of its earlier rule was deleted.
     #[error("a destination doesn't exist any more")]
     Outdated,
-    /// A destination's schema was deleted.
+    /// The message can't be validated, for example because a destination's schema was deleted.
     #[error("{}", .0.message())]
     Unchecked(ApiError),
     #[error("topic {topic} doesn't take it: {}", .error.message())]
     Refused { topic: TopicName, error: ApiError },
 }
 
-/// Where a message goes.
+/// The destinations that were chosen for a message.
 #[derive(Default)]
 pub(crate) struct Chosen {
     pub(crate) to: Vec<Partition>,
@@ -86,6 +87,7 @@ impl Chosen {
         self.unless_empty()
     }
 
+    /// Fails with a destination's refusal if no destination is left.
     fn unless_empty(mut self) -> Result<Self, Unroutable> {
         self.left_out.pop_if(|_| self.to.is_empty()).map_or(Ok(self), |(_, why)| Err(why))
     }
@@ -132,7 +134,7 @@ impl Rule {
         !self.set.is_empty() || !self.remove.is_empty() || self.ordering_key.is_some() || self.data.is_some()
     }
 
-    /// The cost of the expressions since the last call.
+    /// The cost of evaluating the expressions since the last call. The worker paces itself by it.
     pub(crate) fn take_cost(&self) -> usize {
         self.cost.swap(0, Ordering::Relaxed)
     }
@@ -189,7 +191,8 @@ impl Rule {
         let count = topic.partition_count().max(1);
         let key = &record.ordering_key;
         let by_key = if map.writable_level() < KAFKA_LIMITS_LEVEL {
-            // All leaders must agree, or a key would change its partition with each failover.
+            // Below this feature level, a leader may run an older release. All leaders must place keys in the same way,
+            // or a key would change its partition with each failover.
             (!key.is_empty()).then(|| topic.id.partition_for_key(key, count))
         } else if self.ordering_key.is_none() && map.keeps_source_partition(topic.id) {
             None
@@ -214,6 +217,7 @@ impl Rule {
             .map(|to| Some((self.place(&map, map.topic_by_id(to.topic)?, source, record).ok()?, to.weight)));
         let known: Option<Vec<(Partition, u32)>> = known.collect();
         let mut known = known.filter(|known| !known.is_empty()).ok_or(Unroutable::Outdated)?;
+
         let usable = || {
             known.iter().map(|(partition, _)| {
                 cluster.has_working_leader(partition) && !self.blocked.contains(&partition.id.topic)
@@ -244,13 +248,15 @@ impl Rule {
                 by_weight(&weights.collect::<Vec<_>>())
             }
         };
+
         // If no destination is usable, the message waits in the outbox for the first one.
         let (partition, _) = known.swap_remove(chosen.unwrap_or(0));
         Ok(Chosen { to: vec![accepted(cluster, partition, record)?], left_out: Vec::new() })
     }
 }
 
-/// Chooses all topics that accept the message. One that rejects it as too large doesn't block the others.
+/// Chooses all topics that accept the message. A topic that refuses it, for example as too large, doesn't block the
+/// other topics.
 fn all_that_accept(
     cluster: &Cluster,
     known: Vec<(Partition, u32)>,
@@ -299,7 +305,7 @@ fn by_key(known: &[(Partition, u32)], record: &Record, source: PartitionId) -> O
         if record.ordering_key.is_empty() {
             hasher.write_u32(source.index);
         }
-        // Uniform between 0 and 1, both excluded.
+        // The hash as a number that is uniformly distributed between 0 and 1, both excluded.
         let hash = ((hasher.finish() >> 12) as f64 + 0.5) / (1_u64 << 52) as f64;
         -f64::from(*weight) / hash.ln()
     };
