@@ -1,4 +1,5 @@
-//! `StreamService`: appends with an expected version, and reads by key.
+//! `StreamService`: appends to event streams with an expected version, and reads them. A stream consists of the
+//! messages with one key in a keyed topic, and its version is the id of its last message.
 
 mod delete;
 mod page;

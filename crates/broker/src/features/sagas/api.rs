@@ -1,5 +1,9 @@
-//! `SagaService`. An operation reads a saga's last state, applies the model's transition, and appends the result if the
-//! stream is unchanged. Any node can do that, beside released workers that do the same.
+//! `SagaService`. A saga is an event stream in the topic `BUS.sagas`, and each message holds its whole state. An
+//! operation reads the last state, applies the model's transition, and appends the result if the stream is unchanged.
+//! Any node can do that. The workers of earlier SDK releases do the same themselves, possibly at the same time.
+//!
+//! Before a worker runs an attempt of a step, a state called a claim is appended. It keeps other workers from running
+//! that step until the attempt is reported or has timed out.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -32,7 +36,7 @@ use crate::platform::error::ApiError;
 use crate::platform::limits::PULL_WAIT_MS_MAX;
 use crate::session::Session;
 
-/// The part of a request's time that a wait leaves for the work after it, at most.
+/// The most time that a request's `wait` leaves before the request's deadline, for the work after the wait.
 const WAIT_MARGIN_MAX: Duration = Duration::from_secs(3);
 
 impl Session {
@@ -65,7 +69,7 @@ fn invalid_name(field: &str, error: &quorate_model::NameError) -> ApiError {
     ApiError::new(error.reason(), format!("{field}: {error}")).with("field", &field)
 }
 
-/// The time at which a request's `wait` ends.
+/// The time at which a request's `wait` ends. That is early enough to answer before the deadline.
 fn wait_until(wait: Option<prost_types::Duration>, deadline: Deadline) -> Result<Deadline, ApiError> {
     let wait_ms = wait.map_or(Ok(0), |wait| convert::duration_ms(wait, "wait", 0..=PULL_WAIT_MS_MAX))?;
     let remaining = deadline.remaining();

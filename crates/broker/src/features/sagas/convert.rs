@@ -11,7 +11,7 @@ use quorate_model::saga::{
 use quorate_proto::v1;
 use serde_json::Value;
 
-use super::api::store::Stored;
+use super::api::store::StoredState;
 use crate::log::convert;
 use crate::platform::error::ApiError;
 
@@ -53,7 +53,7 @@ pub(super) fn duration(time: Duration) -> Option<prost_types::Duration> {
 }
 
 /// A saga with all its fields.
-pub(super) fn saga(stored: &Stored) -> v1::Saga {
+pub(super) fn saga(stored: &StoredState) -> v1::Saga {
     let state = &stored.state;
     let input = state.input.to_string();
     let results = texts(&state.results);
@@ -61,8 +61,8 @@ pub(super) fn saga(stored: &Stored) -> v1::Saga {
     v1::Saga { input, results, other_fields, ..summary(stored) }
 }
 
-/// A saga without its input and results.
-pub(super) fn summary(stored: &Stored) -> v1::Saga {
+/// A saga without its input and results, as a list shows it.
+pub(super) fn summary(stored: &StoredState) -> v1::Saga {
     let state = &stored.state;
     let time = |ms: u64| convert::timestamp(ms.min(TIME_MS_MAX));
     let step = |step: &SagaStep| v1::SagaStep {
@@ -83,6 +83,7 @@ pub(super) fn summary(stored: &Stored) -> v1::Saga {
         SagaStatus::Completed => v1::SagaStatus::Completed,
         SagaStatus::Compensated => v1::SagaStatus::Compensated,
     };
+
     v1::Saga {
         id: state.id.clone(),
         name: state.name.clone(),

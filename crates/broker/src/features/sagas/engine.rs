@@ -1,7 +1,7 @@
-//! [`SagaWatches`]: what this node has seen of the sagas in the partitions that it leads.
+//! [`SagaWatches`]: the claims, the stuck sagas and the metrics of the saga partitions that this node leads.
 //!
-//! A leader follows the end of its log. So it also sees the states that released workers append themselves. Nothing
-//! here is replicated: a new leader times every claim from the beginning.
+//! A leader reads each new message of its log. So it also sees the states that the workers of earlier SDK releases
+//! append themselves. Nothing here is replicated: a new leader restarts the timer of every claim.
 
 mod claims;
 mod metrics;
@@ -28,10 +28,11 @@ use crate::routing::cluster::Cluster;
 
 pub(crate) use self::claims::CLAIM_GRACE;
 
-/// How much of the log a new leader reads. A stuck saga with a worker gets a new state at least every five minutes.
+/// A new leader reads the messages of this last period. That finds the stuck sagas: as long as a worker runs, a stuck
+/// saga gets a new state at least every five minutes.
 const RECENT_MS: u64 = 600_000;
 
-/// Stuck sagas that are counted per partition.
+/// The most stuck sagas that are counted in one partition.
 const STUCK_MAX: usize = 10_000;
 
 /// Pause before the log is read again after an error.
@@ -50,7 +51,7 @@ pub(crate) struct Watch {
     pub(crate) partition: Partition,
     group: RaftGroup,
     term: u64,
-    /// When the term began. The previous leader has counted the states that were appended earlier.
+    /// About when the term began. The metrics skip earlier states, because the previous leader has counted those.
     since_ms: u64,
     claims: Mutex<Claims>,
     /// The offset of the last state of each stuck saga.
@@ -70,8 +71,10 @@ impl SagaWatches {
         watch
     }
 
-    /// Keeps the watches of these partitions while their terms last, and the metrics of these buses. Claims expire only
-    /// while this is called regularly. Returns the watched partitions.
+    /// Drops the watches of partitions that aren't in `groups` or whose term of leadership has ended, and the metrics
+    /// of buses that aren't in `buses`. Returns the Raft groups that are still watched.
+    ///
+    /// Call this regularly. A long gap between two calls counts as an outage, during which no claim expires.
     pub(crate) fn confirm(&self, groups: &BTreeSet<GroupId>, buses: &BTreeSet<&str>) -> BTreeSet<GroupId> {
         self.metrics.lock().retain_buses(buses);
         let mut watches = self.watches.lock();

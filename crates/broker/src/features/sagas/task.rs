@@ -1,5 +1,7 @@
-//! The work of a node for each partition of `BUS.sagas` that it leads: it follows the states, and takes the timers of
-//! deadlines from the subscription `BUS.deadlines`.
+//! The work of a node for each partition of `BUS.sagas` that it leads: it reads the new states, and enforces deadlines.
+//!
+//! A saga with a deadline has a timer: an empty message that is delayed until then. The subscription `BUS.deadlines`
+//! delivers the timers to this task.
 
 pub(crate) mod steps;
 
@@ -31,16 +33,17 @@ use crate::session::{PullOptions, Session};
 /// How often a node checks which partitions it leads, while there are buses.
 const EVERY: Duration = Duration::from_millis(100);
 
-/// Pause after an error, and the shortest one while an attempt delays a deadline.
+/// The pause after an error. It is also the shortest pause between two checks whether a running attempt still delays a
+/// deadline.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Deadlines of one partition that are handled together.
+/// The most deadlines of one partition that are handled together.
 const DEADLINES_AT_ONCE: u32 = 256;
 
 /// The saga partitions of the cluster, and the work for those that this node leads.
 #[derive(Default)]
 struct SagaPartitions {
-    /// The cluster map from which `partitions` is. `None` before the first pass.
+    /// The cluster map from which `partitions` was computed. `None` before the first pass.
     map: Option<Arc<ClusterMap>>,
     /// Each partition with its bus.
     partitions: Vec<(String, Partition)>,
@@ -58,11 +61,12 @@ pub(crate) fn start(tasks: &Background, broker: &Arc<Broker>) {
 fn update_workers(broker: &Arc<Broker>, state: &mut SagaPartitions) -> Wake {
     let SagaPartitions { map, partitions, running } = state;
     if map.is_none() {
-        // After a panic, the earlier watches have no worker.
+        // This is the first pass, or the first after a panic. Watches from before a panic have lost their workers, so
+        // all watches are dropped.
         broker.sagas.confirm(&BTreeSet::new(), &BTreeSet::new());
     }
 
-    // Most changes concern no topic, and shouldn't cost time for each.
+    // Most changes of the cluster map concern no topic, so the topics are scanned only if they have changed.
     let newest = broker.cluster.map.current();
     if map.as_ref().is_none_or(|map| newest.topics != map.topics || newest.imports != map.imports) {
         *partitions = saga_partitions(&newest);
@@ -85,7 +89,8 @@ fn update_workers(broker: &Arc<Broker>, state: &mut SagaPartitions) -> Wake {
     Wake::polling_if(!partitions.is_empty(), EVERY)
 }
 
-/// The partitions that hold sagas, each with its bus. The sagas of a mirror run in its source.
+/// The partitions that hold sagas, each with its bus. Topics that are being imported are left out, because a mirror's
+/// sagas run in the source cluster.
 fn saga_partitions(map: &ClusterMap) -> Vec<(String, Partition)> {
     let mut all = Vec::new();
     for topic in map.topics.values().filter(|topic| topic.id.is_keyed() && !map.is_importing(topic.id)) {

@@ -61,7 +61,8 @@ impl Session {
         let map = self.map_with_schedules(deadline).await?;
         let topic = TopicName::parse(&schedule.topic).map_err(|error| ApiError::from(error).with("field", &"topic"))?;
         let now_ms = self.certain_time(deadline).await?;
-        // This comes first, so that a file's schedules can be checked before their topics are created.
+        // The definition is validated before the topic is looked up, so that the schedules in a file can be checked
+        // before their topics are created.
         let (timing, missed, message) = convert::definition(schedule)?;
         if matches!(timing, Timing::IntervalFrom { .. }) && map.writable_level() < SCHEDULE_DETAILS_LEVEL {
             return Err(ApiError::not_yet_supported(SCHEDULE_DETAILS_LEVEL, &map).with("field", &"start_time"));
@@ -165,7 +166,7 @@ impl Session {
         let record = manual_run(&name, &topic, &schedule.definition.message, self.now_ms());
         self.may_publish(&topic).await?;
         self.audit("schedules.run", name.as_str(), String::new(), deadline).await?;
-        // The same id for another schedule is another request.
+        // The hash includes the schedule's name, so that two schedules of one topic can use the same request id.
         let hash = xxhash_rust::xxh3::xxh3_128(format!("{name} {request_id}").as_bytes());
         let message = NewMessage { record, deduplication_id: (!request_id.is_empty()).then(|| format!("{hash:x}")) };
         let partition = message.record.ordering_key.is_empty().then_some(schedule.partition);
@@ -184,7 +185,8 @@ impl Session {
         Ok(v1::DeleteScheduleResponse {})
     }
 
-    /// Whether a list shows a schedule. The owner of a topic sees all that publish to it.
+    /// Whether a list shows a schedule to the caller. A caller who may delete a topic sees all schedules that publish
+    /// to it.
     pub(crate) fn sees_schedule(&self, map: &ClusterMap, name: &ScheduleName, schedule: &Schedule) -> bool {
         let topic = map.topic_by_id(schedule.definition.topic);
         self.may(Permission::SubscriptionsGet, name.as_str())
@@ -199,7 +201,7 @@ impl Session {
         Ok(map)
     }
 
-    /// Finds a schedule whose topic is no mirror.
+    /// Finds a schedule that may be changed. Fails while its topic is being imported, for example by a mirror.
     async fn changeable(&self, name: &str, deadline: Deadline) -> Result<Named, ApiError> {
         let name = ScheduleName::parse(name)?;
         self.map_with_schedules(deadline).await?;
@@ -226,7 +228,8 @@ impl Session {
         Ok(())
     }
 
-    /// The time, once the nodes agree on it. A schedule that began at a wrong time would publish too much or nothing.
+    /// Waits until the nodes' clocks agree, and returns the time. A schedule that began at a wrong time would publish
+    /// too much or nothing.
     async fn certain_time(&self, deadline: Deadline) -> Result<u64, ApiError> {
         let until = deadline.for_election();
         while self.is_time_uncertain() {
@@ -241,7 +244,8 @@ impl Session {
         Ok(self.now_ms())
     }
 
-    /// The caller as the owner of a schedule. `None` if closing the cluster would stop it.
+    /// The caller as the owner of a new schedule, which publishes with its owner's permissions. `None` if the cluster
+    /// isn't closed and the caller has no grant to publish: closing the cluster would stop a schedule with that owner.
     async fn as_owner_of(&self, topic: &TopicState) -> Option<Owner> {
         self.refresh_unknown_key().await;
         let map = self.cluster.map.current();

@@ -90,7 +90,9 @@ fn template(message: v1::Message) -> Result<Template, ApiError> {
     if let Some((field, Some(value))) = given.into_iter().find(|(_, value)| value.is_some()) {
         return Err(invalid(&format!("message.{field}"), &value, "none in a schedule"));
     }
-    // A blob would be deleted under the schedule, and a redrive would trust the source topic.
+
+    // Besides the schedule's own attributes, two kinds are refused. A blob reference would outlive its blob. A source
+    // topic would make a redrive publish the message to that topic.
     let is_reserved = |name: &&String| {
         [NAME_ATTRIBUTE, PLANNED_ATTRIBUTE, MANUAL_ATTRIBUTE].contains(&name.as_str())
             || name.starts_with("quorate.blob.")
@@ -105,11 +107,13 @@ fn template(message: v1::Message) -> Result<Template, ApiError> {
         let expected = format!("at most {limit}, because the broker adds {ADDED_ATTRIBUTES}");
         return Err(invalid("message.attributes", &value, &expected).with("limit", &limit));
     }
+
     let Some(priority) = u8::try_from(priority).ok().filter(|it| *it <= PRIORITY_MAX) else {
         return Err(
             invalid("message.priority", &priority, &format!("0 to {PRIORITY_MAX}")).with("limit", &PRIORITY_MAX)
         );
     };
+
     let template = Template { data: data.into(), attributes, ordering_key, priority };
     let bytes = template.bytes();
     let limit = SCHEDULE_MESSAGE_BYTES_MAX;
@@ -142,12 +146,14 @@ impl Session {
             priority: it.priority.into(),
             ..Default::default()
         });
+
         // The leader notices a revocation only at the next occurrence.
         if let Some((status, revoked)) = status.as_mut().zip(revoked) {
             status.problem = revoked.to_string();
         }
         let times = Times::of(timing).ok().filter(|_| is_running);
         let next_times = times.iter().flat_map(|it| it.all_after(self.now_ms())).take(NEXT_TIMES);
+
         let duration = |ms: u64| prost_types::Duration::try_from(Duration::from_millis(ms)).ok();
         let (cron, time_zone, interval, start_time) = match timing {
             Timing::Cron { expression, zone } => (expression.clone(), zone.clone(), None, None),
@@ -161,6 +167,7 @@ impl Session {
             Missed::Skip => (MissedPolicy::Skip, 0),
             Missed::All(limit) => (MissedPolicy::All, *limit),
         };
+
         v1::Schedule {
             name: name.to_string(),
             topic,

@@ -1,4 +1,5 @@
-//! Schedules: when their occurrences are, what they publish, and which of them this node has to look at (ADR 0116).
+//! The state and the calculations for schedules: the times of their occurrences, the messages that those publish, and
+//! which schedules are due at this node (ADR 0116).
 
 mod cron;
 mod times;
@@ -20,7 +21,7 @@ pub(crate) use self::zones::time_zone_version;
 pub(crate) const NAME_ATTRIBUTE: &str = "quorate.schedule";
 /// The attribute with the time for which an occurrence was planned.
 pub(crate) const PLANNED_ATTRIBUTE: &str = "quorate.planned_time";
-/// The attribute that marks a message which a caller has asked for.
+/// The attribute that marks a message from `RunSchedule`, as opposed to a planned occurrence.
 pub(crate) const MANUAL_ATTRIBUTE: &str = "quorate.manual";
 
 /// A schedule with its name.
@@ -40,7 +41,7 @@ fn data_of(topic: &str, message: &Template) -> Vec<u8> {
     if is_task && message.data.is_empty() { b"null".to_vec() } else { message.data.clone() }
 }
 
-/// Builds the message that a caller has asked for.
+/// Builds the message for `RunSchedule`.
 pub(crate) fn manual_run(name: &ScheduleName, topic: &str, message: &Template, now_ms: u64) -> Record {
     let mut record = occurrence(name, topic, message, now_ms / 1_000 * 1_000, now_ms);
     record.attributes.push((MANUAL_ATTRIBUTE.to_owned(), true.to_string()));
@@ -56,13 +57,14 @@ pub(crate) fn planned(record: &Record) -> Option<(&str, u64)> {
     Some((name, time.as_millisecond().try_into().ok()?))
 }
 
-/// A time as in `2027-03-01T02:00:00Z`.
+/// Formats a time as in `2027-03-01T02:00:00Z`.
 pub(crate) fn time_text(time_ms: u64) -> String {
     let time = i64::try_from(time_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     time.unwrap_or(Timestamp::MAX).to_string()
 }
 
-/// A schedule's progress in its partition, with its details. It may be from before the schedule's `since_ms`.
+/// The progress that a schedule's partition has stored for it, with its details. The progress may be older than the
+/// schedule's `since_ms`. Progress of an earlier schedule with the same name is ignored.
 pub(crate) fn progress(
     machine: &PartitionMachine,
     name: &ScheduleName,

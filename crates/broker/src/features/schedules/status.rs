@@ -12,7 +12,8 @@ use crate::routing::peers::Traffic;
 use crate::session::Session;
 
 impl Session {
-    /// The status of the named schedules whose leaders answer. Without names: of those that have failed to publish.
+    /// The status of the named schedules, as far as their partitions' leaders answer. If `names` is empty, the result
+    /// has the schedules that have failed to publish instead.
     pub(super) async fn schedule_statuses(
         &self,
         map: &ClusterMap,
@@ -30,7 +31,8 @@ impl Session {
             })
         });
         let mut all = Vec::from_iter(asking.await.by_node.into_values().flatten());
-        // Of two nodes that believe they lead, the one with more occurrences counts.
+        // If two nodes both believe that they lead a partition, the status with more occurrences is the newer one. It
+        // is sorted last, so that it replaces the other.
         all.sort_by_key(|(_, status)| (status.published_total, status.missed_total));
         let mut statuses = BTreeMap::new();
         statuses.extend(all);

@@ -19,7 +19,8 @@ use crate::platform::background::Background;
 use crate::platform::limits::{GROUPS_AT_ONCE, RETENTION_PROPOSAL_TIME};
 use crate::session::broker::Broker;
 
-/// The longest sleep while any schedule runs. A new leadership or a change of the clock is noticed after it.
+/// The longest sleep while there is any schedule. Nothing wakes the task when this node becomes a leader or its clock
+/// is set, so it notices that only after a sleep.
 const SLEEP_MS_MAX: u64 = 1_000;
 
 /// The shortest time between two readings of a changed cluster map, each of which compares all schedules.
@@ -57,6 +58,7 @@ async fn run(broker: Arc<Broker>) {
         let map = Arc::clone(&maps.borrow_and_update());
         timetable.follow(&map);
         drop(map);
+
         let now_ms = cluster.env.wall_clock_ms();
         let mut sleep_ms = SLEEP_MS_MAX;
         let has_clock_gone_back = std::mem::replace(&mut last_ms, now_ms) > now_ms + LATE_AFTER_MS;
@@ -64,6 +66,7 @@ async fn run(broker: Arc<Broker>) {
             timetable.wake_all();
             planned_ms = now_ms;
         }
+
         // A clock that runs ahead would publish early, and count the occurrences in between as missed.
         if !cluster.env.is_time_uncertain() && cluster.accepting().is_ok() {
             let (due, next_ms) = timetable.due(cluster, now_ms, &busy, GROUPS_AT_ONCE.saturating_sub(busy.len()));
@@ -73,6 +76,7 @@ async fn run(broker: Arc<Broker>) {
                 visits.push(step::visit(&broker, visit));
             }
         }
+
         let changed = async {
             let changed = maps.changed().await;
             tokio::time::sleep(MAP_PAUSE).await;
@@ -92,7 +96,9 @@ async fn run(broker: Arc<Broker>) {
     }
 }
 
-/// The step that drops the progress of deleted schedules. Replicas refuse it if the map is too old to know them.
+/// The command that drops the progress of deleted schedules, if there are any. It carries the version of this node's
+/// cluster map, and replicas refuse it if they have seen a step with a newer map: this map may just not know those
+/// schedules yet.
 fn cleanup(partition: &LedPartition<'_>) -> Option<PartitionCommand> {
     let LedPartition { map, id, cluster, .. } = partition;
     if map.is_importing(id.topic) {

@@ -12,11 +12,11 @@ const YEAR_SECONDS: u64 = 31_557_600;
 /// A field of a cron expression.
 struct Field {
     name: &'static str,
-    /// The number of its values.
+    /// The number of values that the field can have.
     size: u64,
-    /// How often its first value comes round.
+    /// How often the field's first value comes round, as text for a warning.
     cycle: &'static str,
-    /// The unit of its steps, as the suffix of an interval, and in seconds.
+    /// The unit of the field's steps: as the suffix of an interval, and in `unit_seconds` as a length.
     unit: &'static str,
     unit_seconds: u64,
 }
@@ -41,7 +41,8 @@ pub(super) fn of(timing: &Timing) -> Vec<String> {
     }
 }
 
-/// A step starts again with each cycle of its field, so one that is longer than the field matches only once.
+/// The warning for an item such as `*/90` in the minute field. A step starts again with each cycle of its field, so a
+/// step that is longer than the field matches only once in a cycle.
 fn long_step(item: &str, field: &Field) -> Option<String> {
     let Field { name, size, cycle, unit, unit_seconds } = *field;
     let (_, step) = item.split_once('/')?;
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timing_that_means_what_it_says_has_no_warning() {
+    fn steps_within_their_fields_and_plain_intervals_have_no_warning() {
         for timing in [cron("*/60 */24 */31 */12 */7"), cron("@monthly"), every("30d"), every("1s")] {
             assert!(of(&timing).is_empty(), "{timing:?}");
         }

@@ -58,11 +58,13 @@ impl Session {
         } = request;
         TopicName::parse(&name).map_err(|error| ApiError::from(error).with_note("a schema is named like a topic"))?;
         let given = Revision { definition, descriptor_set, message_name, ..Revision::default() };
+
         loop {
             let map = self.map_with_schemas(deadline).await?;
             let new = || Schema { id: fastrand::u64(..), r#type, ..Schema::default() };
             let mut schema = Schema::load(&map, &name)?.unwrap_or_else(new);
             check_type(&schema, r#type)?;
+
             let count = schema.revisions.len();
             let mut changes = Vec::from_iter(set_compatibility(&mut schema, compatibility));
             let newest = schema.revisions.last().filter(|it| is_same(it, &given)).map(|it| it.id.clone());
@@ -77,6 +79,7 @@ impl Session {
                     id
                 }
             };
+
             let for_mode = if schema.compatibility() == Compatibility::Unspecified { 0 } else { SCHEMA_FILES_LEVEL };
             let needed = schema.revisions.last().map_or(0, |it| it.level).max(for_mode);
             if map.writable_level() < needed {
@@ -197,7 +200,8 @@ impl Session {
             let present =
                 TopicSettings::load(&map, topic)?.unwrap_or(TopicSettings { retention_ms: u64::MAX, schema: None });
             let schema = request.schema.as_ref().map(|it| bind(&map, it, present.schema.as_ref())).transpose()?;
-            // Attaching a schema again replaces a revoked grant by the caller's.
+            // If the grant behind the present binding was revoked, attaching the schema again makes the binding depend
+            // on the caller's grant instead.
             let is_revoked = present.schema.as_ref().is_some_and(|it| self.is_binding_revoked(topic, it));
             let schema = schema.map(|it| if is_revoked { SchemaBinding { granted_in: 0, ..it } } else { it });
             let is_unchanged = schema == present.schema;
@@ -222,8 +226,8 @@ impl Session {
         Ok(map)
     }
 
-    /// Commits a change, and waits until every reachable node applies it to publishers. False: the document has changed
-    /// since it was read, and there is time to try again.
+    /// Commits a change, and waits until every reachable node applies it to publishers. Returns `false` if the document
+    /// has changed since it was read and there is time left, so that the caller reads it again and retries.
     async fn commit_document(
         &self,
         command: CatalogCommand,
@@ -256,7 +260,8 @@ fn set_compatibility(schema: &mut Schema, asked: Compatibility) -> Option<String
     (before != schema.compatibility).then(|| format!("sets {name} compatibility"))
 }
 
-/// Whether a topic's range of revisions depends on the position of this one.
+/// Whether making this revision the newest would change which revisions a topic accepts. A topic's range of revisions
+/// is stored as their times of creation, and a revision that becomes the newest gets a new time.
 fn is_pinned(map: &ClusterMap, schema: &Schema, revision: &Revision) -> bool {
     bound_to(map, schema).any(|(_, _, it)| {
         it.first_revision_id == revision.id

@@ -25,12 +25,13 @@ pub use self::documents::{Stored, not_found};
 pub use self::revisions::{REVISIONS_MAX, add_revision};
 pub(crate) use self::revisions::{is_same, make_newest};
 
-/// The memory of all checks that run at once, and the least and the most that one of them counts for.
+/// The memory that all concurrent checks may use together. One check reserves between `CHECK_BYTES_MIN` and
+/// `CHECK_BYTES_MAX` of it, so 2 to 16 checks run at once.
 const WORK_BYTES: u32 = 256 << 20;
 const CHECK_BYTES_MIN: u32 = WORK_BYTES / 16;
 const CHECK_BYTES_MAX: u32 = WORK_BYTES / 2;
 
-/// The most bytes of batches that are decoded for a check.
+/// The most bytes of all decoded batches that are being checked or wait for a check.
 const DECODED_BYTES: u32 = 64 << 20;
 
 /// A node's validators.
@@ -40,7 +41,8 @@ pub struct Validators {
     /// The validation of new definitions and the decoding of messages, which must not delay publishers.
     pub trials: Validation,
     decoded: Semaphore,
-    /// A version of the cluster map, and its number of topics whose schema was deleted.
+    /// The cached result of [`Self::topics_with_deleted_schema`], after the version of the cluster map for which it was
+    /// counted.
     deleted: Mutex<(u64, usize)>,
 }
 
@@ -168,7 +170,8 @@ impl Compiled {
     fn of(schema: Schema) -> Result<Self, ApiError> {
         let kind = schema.r#type();
         let compatibility = schema.compatibility();
-        // An older JSON Schema would accept anything in the properties that it doesn't declare.
+        // Of a JSON Schema, only the newest revision is used. An older revision would accept any value in the
+        // properties that it doesn't declare.
         let used = if kind == SchemaType::JsonSchema { 1 } else { usize::MAX };
         let with_validator = |it: Revision| compile(kind, &it).map(|validator| (it, validator));
         let revisions: Vec<_> =
@@ -191,7 +194,7 @@ pub fn compile(kind: SchemaType, revision: &Revision) -> Result<Validator, ApiEr
     Validator::compile_source(kind, source(revision)).map_err(|why| invalid_definition(&why))
 }
 
-/// Like [`compile`], for a definition that Google's API was given.
+/// Like [`compile`], for a definition from a request to Google's Pub/Sub API, which allows fewer features.
 ///
 /// # Errors
 /// If it is invalid by Google's rules.

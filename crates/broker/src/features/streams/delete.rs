@@ -80,7 +80,8 @@ impl Session {
                     None => ranges.push(offset..offset.next()),
                 }
             }
-            // Without rewrites, the partition could take only a part of them.
+            // Below the feature level at which logs are rewritten, a partition never frees its deleted ranges. A stream
+            // with more ranges than it can hold is refused, because it could be deleted only in part.
             let limit =
                 if self.cluster.router.groups().level() >= CLEANUP_LEVEL { RANGES_MAX } else { DELETED_RANGES_MAX };
             if ranges.len() > limit {

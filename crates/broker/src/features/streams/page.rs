@@ -1,5 +1,5 @@
-//! Reads a page of a stream from the leader's replica: rows of the index first, then the batches of events that the
-//! index has no copy of.
+//! Reads a page of a stream from the leader's replica. The index of streams has a row for each event, and some rows
+//! hold a copy of their event. The rows are read first, and then the log's batches for the events without a copy.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +51,7 @@ impl Stream<'_> {
         let (mut reached, rows) = self.rows(group, scope, after, only_last).await?;
         let is_same_batch = |a: &StreamRow, b: &StreamRow| (a.index, a.base_offset()) == (b.index, b.base_offset());
         let entries: Vec<_> = rows[..rows.len().min(STREAM_PAGE_EVENTS)].chunk_by(is_same_batch).collect();
-        // The version of an erased stream has no record.
+        // An erased stream keeps a row for its version, but that row's record is gone.
         let is_present = |row: &StreamRow| group.first_present(row.offset) == row.offset;
         let needs_log = |rows: &[StreamRow]| rows.iter().any(|row| row.copy.is_none() && is_present(row));
         let place = |row: &StreamRow| (row.index, row.base_offset(), row.offset);
@@ -89,7 +89,8 @@ impl Stream<'_> {
         Ok(v1::ReadStreamResponse { trimmed, events, version: version(partition.id, reached), more })
     }
 
-    /// Finds the rows of a page and at least one more, if there are any. Also returns the version before them.
+    /// Finds the rows of a page, and at least one further row if there is one. Also returns the stream's version before
+    /// the first row.
     async fn rows(
         &self,
         group: &RaftGroup,
@@ -128,7 +129,7 @@ impl Stream<'_> {
         Ok(records)
     }
 
-    /// The stream's records in a batch, by position. None if retention has just removed the batch.
+    /// The stream's records in a batch, by position. The result is empty if retention has just removed the batch.
     fn records(
         &self,
         group: &RaftGroup,

@@ -1,4 +1,4 @@
-//! An operator's retry and skip.
+//! `RetrySaga` and `SkipSagaStep`, with which an operator gets a stuck saga going again.
 
 use std::time::Duration;
 
@@ -16,10 +16,11 @@ use crate::session::operations::unary_operations;
 /// How long a request waits for a running attempt, at most.
 const ATTEMPT_WAIT: Duration = Duration::from_secs(3);
 
-/// How often it checks whether the attempt has ended.
+/// How often the request checks whether the attempt has ended.
 const ATTEMPT_POLL: Duration = Duration::from_millis(50);
 
 struct Intervention {
+    /// `true` for a skip, `false` for a retry.
     skipped: bool,
     reason: String,
     /// The step and the position that the caller has seen, if it names them.
@@ -65,9 +66,11 @@ impl Session {
         let topic = topic_of(bus)?;
         check_reason(&asked.reason)?;
         self.check_sagas_level().await?;
+
         let action = if asked.skipped { "sagas.skip" } else { "sagas.retry" };
         let step = self.current_saga(&topic, id, deadline).await?.state.next();
         self.audit(action, &topic, format!("saga {id:?}, step {step}: {}", asked.reason), deadline).await?;
+
         let until = deadline.within(ATTEMPT_WAIT.min(deadline.remaining() / 2));
         loop {
             let stored = self.current_saga(&topic, id, deadline).await?;
@@ -78,6 +81,7 @@ impl Session {
                     Err(moved(&stored.state))
                 };
             }
+
             // From now on, the intervention applies only to this step.
             asked.step = stored.state.next();
             asked.position = stored.state.position.try_into().ok();
@@ -85,10 +89,12 @@ impl Session {
             let reason = asked.reason.clone();
             let mut event = SagaEvent::Intervened { skipped, reason, time_ms: self.now_ms() };
             if stored.state.claimed {
-                // A refusal needn't wait for the attempt.
+                // Try the transition first: if it is refused, the caller needn't wait for the running attempt.
+                // Otherwise the claim must expire and be abandoned before the intervention is stored.
                 transition(stored.state.clone(), event)?;
                 event = SagaEvent::Abandoned;
             }
+
             if self.claim_time(&stored, deadline).await?.is_some() {
                 if until.expired() {
                     let text = format!("an attempt of {} of saga {id:?} may be running", asked.step);
@@ -97,6 +103,7 @@ impl Session {
                 tokio::time::sleep(ATTEMPT_POLL).await;
                 continue;
             }
+
             let was_claimed = stored.state.claimed;
             if let Some(next) = self.advance_saga(stored, event, deadline).await?.filter(|_| !was_claimed) {
                 return Ok(convert::saga(&next));

@@ -1,7 +1,7 @@
 //! Turns the deliveries of a step's subscription into tokens.
 //!
-//! A delivery is acknowledged only once the saga has a later turn. So an unfinished saga always has an unsettled
-//! message, which reaches a worker.
+//! A delivery is acknowledged only once the saga has a state with a later turn, which is a new message. So an
+//! unfinished saga always has an unsettled message, which reaches a worker.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use quorate_model::{AckId, Reason, SubscriptionInfo};
 use quorate_proto::v1;
 
 use super::start::check_keyed;
-use super::store::Stored;
+use super::store::StoredState;
 use super::{millis, subscription_of, topic_of, wait_until};
 use crate::delivery::consumers::settle::settle_at_leaders;
 use crate::delivery::dispatch::{AckAction, AckOutcome, Delivery};
@@ -26,13 +26,13 @@ use crate::platform::limits::PEER_CALL_TIMEOUT;
 use crate::session::operations::unary_operations;
 use crate::session::{PullOptions, Session};
 
-/// Tokens that one request can ask for.
+/// The most tokens that one request can ask for.
 const TOKENS_MAX: u32 = 100;
 
-/// How long a request waits for more deliveries after the first. Each step of a saga pays this.
+/// How long a request waits for more deliveries after the first. It is short, because it delays each step of a saga.
 const LINGER: Duration = Duration::from_millis(2);
 
-/// Pause before a message is delivered again that can't become a dead letter.
+/// If an unreadable message can't be moved to the dead letters, it is delivered again after this pause.
 const DEAD_LETTER_PAUSE: Duration = Duration::from_secs(60);
 
 /// The step that a request polls.
@@ -67,7 +67,7 @@ impl Session {
         let found = self.cluster.topic(&topic).await?;
         check_keyed(&found)?;
         let subscription = self.ensure_saga_subscription(&found, &name, step).await?;
-        // The workers of released SDKs give no name.
+        // The workers of earlier SDK releases send no name.
         let consumer_name = &if consumer_name.is_empty() { self.consumer_name_from("") } else { consumer_name.clone() };
         let options =
             PullOptions { linger: LINGER, consumer_name, ..PullOptions::new((*max_tokens).max(1), until.remaining()) };
@@ -90,7 +90,8 @@ impl Session {
         results.first().map(|result| result.outcome)
     }
 
-    /// Settles the delivery of a token, if it is one of the step's subscription.
+    /// Settles the delivery that a token names. Does nothing unless the token's ack id belongs to the subscription of
+    /// the token's step, because a client can make up a token.
     pub(super) async fn settle_token(
         &self,
         bus: &str,
@@ -113,12 +114,13 @@ impl Poll<'_> {
         let received =
             convert::received_message(self.topic, ack_id.partition, ack_id.position.offset(), delivery.record);
         let next = received.message.as_ref().and_then(|message| message.attributes.get(NEXT));
-        let parsed = Stored::parse(&received).and_then(|Stored { state, .. }| match state.next() {
+        let parsed = StoredState::parse(&received).and_then(|StoredState { state, .. }| match state.next() {
             next if next == step => Ok(Token { step, ack_id, turn: state.turn, saga_id: &state.id }.to_string()),
             next => Err(format!("the attribute next is {step}, but the state is at {next:?}")),
         });
         let action = match parsed {
-            // The subscription was created with another filter.
+            // The message is for another step. That happens if somebody has created the subscription with another
+            // filter.
             _ if next.is_none_or(|next| next != step) => AckAction::Dismiss,
             Ok(token) => return Some(token),
             Err(why) => match self.dead_letter(&received, ack_id, &why).await {

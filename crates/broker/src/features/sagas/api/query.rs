@@ -10,7 +10,7 @@ use quorate_model::{MessageId, Reason};
 use quorate_proto::v1;
 
 use super::start::check_keyed;
-use super::store::Stored;
+use super::store::StoredState;
 use super::{topic_of, wait_until};
 use crate::features::sagas;
 use crate::log::convert::{self, paging};
@@ -21,21 +21,21 @@ use crate::platform::partition::Partition;
 use crate::session::Session;
 use crate::session::operations::unary_operations;
 
-/// How often a request that waits checks this node's replica for a change of its saga. That costs no read.
+/// How often a waiting `GetSaga` checks this node's replica for a change of its saga. The check uses only memory.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 
-/// The first and the longest pause between two reads of an unchanged saga. Each is four times the last. These reads are
-/// for a node whose replica is behind, or that has none.
+/// The first and the longest pause between two reads of a saga that seems unchanged. Each pause is four times the
+/// previous one. These reads find changes when this node's replica is behind, or when the node has no replica.
 const READ_PAUSE_MIN: Duration = Duration::from_millis(250);
 const READ_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Pages of messages that are read for one page of sagas.
+/// The most pages of messages that are read for one page of sagas.
 const MESSAGE_PAGES_MAX: usize = 10;
 
 const WARNINGS_MAX: usize = 10;
 
-/// The last state so far of each saga that a list includes.
-type Listed = BTreeMap<String, (MessageId, v1::Saga)>;
+/// The sagas of a page by their ids, each with the last state that was read so far, and the id of that state's message.
+type ListedSagas = BTreeMap<String, (MessageId, v1::Saga)>;
 
 unary_operations! {
     /// Returns the state of a saga.
@@ -93,8 +93,9 @@ impl Session {
         if let Some(time) = request.changed_since {
             convert::time_ms(time, Reason::InvalidArgument, "changed_since")?;
         }
+
         let start = v1::Position { position: request.changed_since.map(v1::position::Position::Time) };
-        let mut listed = Listed::new();
+        let mut listed = ListedSagas::new();
         let mut warnings = Vec::new();
         let mut token = request.page_token.clone();
         for _ in 0..MESSAGE_PAGES_MAX {
@@ -109,7 +110,7 @@ impl Session {
             for message in &page.messages {
                 // An empty message is the timer of a deadline.
                 let is_timer = message.message.as_ref().is_none_or(|message| message.data.is_empty());
-                match Stored::parse(message) {
+                match StoredState::parse(message) {
                     Ok(stored) => note(&mut listed, &request, &stored),
                     Err(_) if is_timer || warnings.len() >= WARNINGS_MAX => {}
                     Err(why) => warnings.push(format!("message {} isn't a saga's state: {why}", message.message_id)),
@@ -122,6 +123,7 @@ impl Session {
                 break;
             }
         }
+
         let mut listed: Vec<_> = listed.into_values().collect();
         listed.sort_by_key(|(id, _)| (id.partition_id(), id.offset));
         let topic = topic.as_str();
@@ -142,8 +144,8 @@ impl Session {
     }
 }
 
-/// Replaces a saga's earlier state in the list.
-fn note(listed: &mut Listed, request: &v1::ListSagasRequest, stored: &Stored) {
+/// Replaces a saga's earlier state in the list, or removes the saga if its new state doesn't match the request.
+fn note(listed: &mut ListedSagas, request: &v1::ListSagasRequest, stored: &StoredState) {
     let state = &stored.state;
     if (request.unfinished && state.status.is_over()) || (request.stuck && !state.is_stuck()) {
         listed.remove(&state.id);

@@ -22,7 +22,8 @@ use crate::session::operations::unary_operations;
 use crate::session::permissions::on_token;
 use crate::session::{Admission, Session};
 
-/// Pages of a stream that are searched for an earlier report. A page may hold a single large claim.
+/// The most pages of a stream that are searched for an earlier report. One page isn't enough, because a large claim can
+/// fill it.
 const REPORT_PAGES_MAX: usize = 8;
 
 unary_operations! {
@@ -51,16 +52,19 @@ impl Session {
             Some(Outcome::Untouched(true)) => SagaEvent::Released,
             Some(Outcome::Untouched(false)) | None => return Err(ApiError::missing("result, error or untouched")),
         };
+
         self.check_sagas_level().await?;
         let ack_id = token.ack_id.to_string();
         let accepted = loop {
             let Some(stored) = self.find_saga(&topic, token.saga_id, deadline).await? else { break false };
             if !token.has_claimed(&stored) {
-                // This report stores nothing, so a quota may refuse it.
+                // The token's claim isn't the current state, so this may be a repeated report. The search for the
+                // earlier report only reads, so it is subject to the quota for reading.
                 let reads = Admission { spends: Some(Resource::Out), ..Admission::default() };
                 let meters = self.enter(reads, &|needs| on_token(needs, &request.bus, &request.token)).await?;
                 break self.was_reported(&topic, &token, &meters, deadline).await?;
             }
+
             let counts = match &event {
                 SagaEvent::Failed(error) => self.counts_failure((&request.bus, &token), &stored, error, deadline).await,
                 _ => true,
@@ -74,8 +78,11 @@ impl Session {
                 break true;
             }
         };
+
         if accepted {
-            // A permanent error is the worker's proper answer, but doesn't show that its dependency works.
+            // Only a success is an `Ack`, which tells the subscription's circuit breaker that the step works. Other
+            // outcomes settle the delivery with `Dismiss`: even a permanent error doesn't show that the worker's
+            // dependency works.
             let action = if matches!(event, SagaEvent::Succeeded(_)) { AckAction::Ack } else { AckAction::Dismiss };
             self.settle_token(&request.bus, &token, &action, deadline).await;
         }

@@ -1,4 +1,5 @@
-//! Decides whether a failed attempt counts, and how long the pause before the next one is (ADR 0105).
+//! Decides whether a failed attempt counts against its step's attempts, and how long the pause before the next attempt
+//! is (ADR 0105).
 
 use std::time::Duration;
 
@@ -13,25 +14,26 @@ use quorate_model::saga::{
 use quorate_model::{ClusterMap, RetryPolicy};
 
 use super::millis;
-use super::store::Stored;
+use super::store::StoredState;
 use crate::delivery::dispatch::{AckAction, AckOutcome};
 use crate::features::sagas::engine::token::Token;
 use crate::platform::deadline::Deadline;
 use crate::session::Session;
 
-/// An action's last attempt starts at least so long after its first failure, unless its subscription has a policy.
+/// The length of an outage that an action should survive. Its last attempt starts at least this long after its first
+/// failure, unless its subscription has a retry policy.
 const OUTAGE: Duration = Duration::from_secs(4);
 
 /// The pause after a failure that doesn't count.
 pub(super) const UNCOUNTED_PAUSE: Duration = Duration::from_secs(1);
 
 impl Session {
-    /// Reports a failed attempt to the dispatcher, and returns whether it counts. It does if no verdict comes, as after
-    /// a change of leader.
+    /// Reports a failed attempt to the dispatcher, and returns whether it counts against the step's attempts. It counts
+    /// unless the dispatcher defers it, so also if no answer comes, as after a change of leader.
     pub(super) async fn counts_failure(
         &self,
         (bus, token): (&str, &Token<'_>),
-        stored: &Stored,
+        stored: &StoredState,
         error: &str,
         deadline: Deadline,
     ) -> bool {
@@ -46,11 +48,14 @@ impl Session {
     }
 }
 
-/// What decides about the next attempt of a saga's current step, besides the saga's state.
+/// The inputs, besides the saga's state, that decide whether and when the current step is tried again.
+///
+/// In a saga with a deadline, an action may get one attempt beyond its step's number. That is the "further attempt".
 pub(super) struct Retries<'a> {
     /// The policy of the step's subscription, if an update has set one. It replaces the default pauses.
     policy: Option<&'a RetryPolicy>,
-    /// False below feature level 5, where a step has never run more often than its attempts say.
+    /// Whether an action may get a further attempt. Below feature level 5 it may not, because older nodes never run a
+    /// step more often than its attempts say.
     allows_further_attempt: bool,
     /// When the previous attempt failed, in ms since 1970.
     failed_ms: Option<u64>,
@@ -58,7 +63,7 @@ pub(super) struct Retries<'a> {
 }
 
 impl<'a> Retries<'a> {
-    pub(super) fn of(map: &'a ClusterMap, stored: &Stored, now_ms: u64) -> Self {
+    pub(super) fn of(map: &'a ClusterMap, stored: &StoredState, now_ms: u64) -> Self {
         let name = bus_of(&stored.topic).and_then(|bus| step_subscription(bus, &stored.state.next())?.ok());
         let subscription = name.and_then(|name| map.subscription(name.as_str()));
         Self {
@@ -109,12 +114,13 @@ impl<'a> Retries<'a> {
 
         // The long pause counts from the previous failure, so that the current attempt doesn't delay the further one.
         let short_pause_ms = millis(doubling_pause(state.failed_attempts));
-        // An older node neither records that time nor passes it on.
+        // A node of an older release doesn't store the time of the previous failure. It is then estimated.
         let previous_failure_ms = self.failed_ms.unwrap_or(self.now_ms.saturating_sub(short_pause_ms));
         let half_left_ms = deadline_ms.saturating_sub(previous_failure_ms) / 2;
         let long_pause_ms = millis(rest_of_outage(state.failed_attempts)).min(half_left_ms);
 
-        // If the short pause was as long, the current attempt is the one that has waited for the outage.
+        // If the short pause was at least as long, the current attempt has already waited for the outage to end, and no
+        // further attempt follows.
         let due_ms = previous_failure_ms.saturating_add(long_pause_ms);
         (long_pause_ms > short_pause_ms).then(|| Duration::from_millis(due_ms.saturating_sub(self.now_ms)))
     }
@@ -126,9 +132,9 @@ fn is_at_last_attempt(state: &SagaState) -> bool {
     state.status == SagaStatus::Running && state.step().is_some_and(|step| attempt >= step.attempts)
 }
 
-/// The part of [`OUTAGE`] that the doubling pauses between so many failures have left.
+/// The part of [`OUTAGE`] that is left after the doubling pauses between `failed_attempts` failures.
 fn rest_of_outage(failed_attempts: u32) -> Duration {
-    // The earlier pauses add up to the next one without the first.
+    // Each pause doubles the previous one, so all earlier pauses add up to the next pause minus the first.
     OUTAGE.saturating_sub(doubling_pause(failed_attempts) - doubling_pause(1))
 }
 
@@ -186,13 +192,13 @@ mod tests {
     }
 
     #[test]
-    fn a_late_or_slow_last_attempt_does_not_delay_the_further_one_beyond_its_own_end() {
+    fn the_long_pause_before_a_further_attempt_overlaps_a_slow_last_attempt() {
         assert_eq!(starts_with(DEFAULT, saga(2, Some(60_000)), 1_000), [0, 1_100, 5_000]);
         assert_eq!(starts_with(DEFAULT, saga(2, Some(60_000)), 5_000), [0, 5_100, 10_100]);
     }
 
     #[test]
-    fn no_further_attempt_follows_one_that_has_waited_as_long() {
+    fn no_further_attempt_is_made_if_the_short_pause_was_as_long_as_the_long_pause() {
         assert_eq!(starts(7, Some(60_000)), starts(7, None));
         assert_eq!(starts(3, Some(400)), [0, 100, 300]);
     }

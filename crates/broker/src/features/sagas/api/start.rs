@@ -21,7 +21,7 @@ use crate::platform::error::ApiError;
 use crate::session::Session;
 use crate::session::operations::unary_operations;
 
-/// The first and the longest pause before a step is delivered again whose delivery was lost.
+/// The first and the longest pause before a step is delivered again, if its delivery was lost.
 const REDELIVERY_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(60)];
 
 unary_operations! {
@@ -78,9 +78,11 @@ impl Session {
         }
     }
 
-    /// Returns the subscription for the messages with this attribute `next`, and creates it if it is missing. It starts
-    /// before all messages with that attribute, so that sagas continue after it was deleted. Superseded states are only
-    /// acknowledged.
+    /// Returns the subscription for the messages whose attribute `next` has this value, and creates it if it is
+    /// missing.
+    ///
+    /// A new subscription starts before all such messages, so that unfinished sagas continue after their subscription
+    /// was deleted. It also delivers states that have been superseded, which are acknowledged without any effect.
     pub(super) async fn ensure_saga_subscription(
         &self,
         topic: &TopicState,
@@ -107,6 +109,9 @@ impl Session {
                     request_id: String::new(),
                 })
             };
+
+            // The cluster map may know an offset before which no state names this step. Starting there saves filtering
+            // the earlier states.
             let first = self.cluster.map.current().first_possible_use(topic.id, next);
             let earliest = Default::default();
             let is_later = first > Offset::ZERO && topic.partition_count() == 1;
@@ -126,6 +131,7 @@ impl Session {
                 _ => {}
             }
         }
+
         let subscription = self.cluster.subscription(name.as_str()).await?;
         if subscription.topic != topic.id {
             let text =
@@ -160,7 +166,7 @@ fn subscriptions(bus: &str, state: &SagaState) -> Result<BTreeMap<SubscriptionNa
     Ok(all)
 }
 
-/// The attributes for the values of [`TRACE`].
+/// Builds the attributes named in [`TRACE`] from their values. Empty values are left out.
 fn trace(values: [String; 2]) -> Result<BTreeMap<String, String>, ApiError> {
     let attribute = |(name, value): (&str, String)| {
         if value.len() > ATTRIBUTE_VALUE_BYTES_MAX {

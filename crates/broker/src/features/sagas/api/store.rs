@@ -21,18 +21,19 @@ use crate::routing::cluster::Leader;
 use crate::routing::router::Routing;
 use crate::session::Session;
 
-/// The attributes that each state takes over from the previous one.
+/// The attributes of W3C Trace Context, which each state takes over from the previous one.
 pub(super) const TRACE: [&str; 2] = ["traceparent", "tracestate"];
 
-/// The attribute with [`Stored::failed_ms`].
+/// The attribute with [`StoredState::failed_ms`].
 const FAILED_MS: &str = "failed_ms";
 
-/// Pages of a stream that are searched for the last state, if its last message is none. Streams are read only forwards.
+/// The most pages of a stream that are searched for the last state, if the stream's last message isn't a state. The
+/// search begins at the stream's start, because streams can be read only forwards.
 const STATE_PAGES_MAX: usize = 16;
 
-/// A state in its stream.
+/// A saga's state, with the facts about the message that stores it.
 #[derive(Clone)]
-pub(in crate::features::sagas) struct Stored {
+pub(in crate::features::sagas) struct StoredState {
     pub(super) topic: String,
     pub(in crate::features::sagas) state: SagaState,
     /// The message that has the state.
@@ -40,7 +41,7 @@ pub(in crate::features::sagas) struct Stored {
     /// The stream's version. It is later than the state if messages follow that aren't states.
     pub(super) version: String,
     pub(in crate::features::sagas) time: Option<prost_types::Timestamp>,
-    /// The delivery for which a broker has appended this claim.
+    /// If this state is a claim that a node has appended, the ack id in the token with which it was taken.
     pub(super) claimed_with: Option<AckId>,
     /// When the action failed last, in ms since 1970. Only the states before a possible further attempt have it.
     pub(super) failed_ms: Option<u64>,
@@ -48,7 +49,7 @@ pub(in crate::features::sagas) struct Stored {
     pub(super) trace: BTreeMap<String, String>,
 }
 
-impl Stored {
+impl StoredState {
     /// Parses a message as the last one of its stream. The error is text for the user.
     pub(super) fn parse(received: &v1::ReceivedMessage) -> Result<Self, String> {
         let message = received.message.clone().unwrap_or_default();
@@ -65,11 +66,11 @@ impl Stored {
     }
 }
 
-/// The append of a state that follows another one.
+/// A prepared append of a saga's next state.
 pub(super) struct Change {
     pub(super) request: v1::AppendToStreamRequest,
-    /// The new state, with the place of the previous one until it is stored.
-    next: Stored,
+    /// The new state. Its `message_id` and `version` are those of the previous state until the append has succeeded.
+    next: StoredState,
 }
 
 impl Change {
@@ -105,10 +106,11 @@ pub(super) fn append_request(
 }
 
 impl Session {
-    /// Applies an event. `note` is an additional attribute.
+    /// Applies an event to a state, and prepares the append of the result. `note` is an additional attribute for the
+    /// new message.
     pub(super) fn saga_change(
         &self,
-        stored: Stored,
+        stored: StoredState,
         event: SagaEvent,
         note: Option<(&str, &str)>,
     ) -> Result<Change, ApiError> {
@@ -123,7 +125,8 @@ impl Session {
         message.attributes.extend(failed_ms.map(|time_ms| (FAILED_MS.to_owned(), time_ms.to_string())));
         message.attributes.extend(note.map(|(name, value)| (name.to_owned(), value.to_owned())));
         let request = append_request(&stored.topic, &state.id, &stored.version, vec![message]);
-        let next = Stored { state, time: Some(convert::timestamp(now_ms)), claimed_with: None, failed_ms, ..stored };
+        let next =
+            StoredState { state, time: Some(convert::timestamp(now_ms)), claimed_with: None, failed_ms, ..stored };
         let mut change = Change { request, next };
         if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
             change.deliver_at(now_ms.saturating_add(millis(pause)));
@@ -136,16 +139,24 @@ impl Session {
     /// # Errors
     /// `SAGA_NOT_FOUND`, with the cause if the stream has only other messages. `SAGA_CONFLICT` if the last message
     /// isn't a state, and the stream is too long to search.
-    pub(super) async fn current_saga(&self, topic: &str, id: &str, deadline: Deadline) -> Result<Stored, ApiError> {
+    pub(super) async fn current_saga(
+        &self,
+        topic: &str,
+        id: &str,
+        deadline: Deadline,
+    ) -> Result<StoredState, ApiError> {
         if id.is_empty() {
             return Err(ApiError::missing("id"));
         }
+
         let request = v1::ReadStreamRequest { topic: topic.to_owned(), key: id.to_owned(), ..Default::default() };
         let mut page =
             self.handle_read_stream(v1::ReadStreamRequest { last: true, ..request.clone() }, deadline).await?;
-        if let Some(Ok(stored)) = page.events.last().map(Stored::parse) {
+        if let Some(Ok(stored)) = page.events.last().map(StoredState::parse) {
             return Ok(stored);
         }
+
+        // The last message isn't a state, so search the stream from its start.
         let mut found = None;
         let mut cause = None;
         let mut after = String::new();
@@ -156,7 +167,7 @@ impl Session {
             }
             page = self.handle_read_stream(v1::ReadStreamRequest { after, ..request.clone() }, deadline).await?;
             for event in &page.events {
-                match Stored::parse(event) {
+                match StoredState::parse(event) {
                     Ok(stored) => found = Some(stored),
                     Err(why) => {
                         cause = Some(format!("message {} in its stream isn't a state: {why}", event.message_id))
@@ -165,6 +176,7 @@ impl Session {
             }
             after = page.version;
         }
+
         if page.more {
             let text = format!(
                 "the last message of saga {id:?} in topic {topic} isn't a state, and its stream is longer than the \
@@ -177,7 +189,7 @@ impl Session {
             let error = error.with("id", &id);
             if let Some(cause) = &cause { error.with_note(cause).with("cause", cause) } else { error }
         };
-        found.map(|stored| Stored { version: after, ..stored }).ok_or_else(missing)
+        found.map(|stored| StoredState { version: after, ..stored }).ok_or_else(missing)
     }
 
     /// Like [`Session::current_saga`], but `None` if the saga doesn't exist.
@@ -186,7 +198,7 @@ impl Session {
         topic: &str,
         id: &str,
         deadline: Deadline,
-    ) -> Result<Option<Stored>, ApiError> {
+    ) -> Result<Option<StoredState>, ApiError> {
         match self.current_saga(topic, id, deadline).await {
             Err(error) if error.reason() == Reason::SagaNotFound => Ok(None),
             found => found.map(Some),
@@ -196,19 +208,23 @@ impl Session {
     /// Stores the state that follows an event. Returns `None` if the saga has changed since it was read.
     pub(in crate::features::sagas) async fn advance_saga(
         &self,
-        stored: Stored,
+        stored: StoredState,
         event: SagaEvent,
         deadline: Deadline,
-    ) -> Result<Option<Stored>, ApiError> {
+    ) -> Result<Option<StoredState>, ApiError> {
         self.change_saga(self.saga_change(stored, event, None)?, deadline).await
     }
 
     /// Stores a change. Returns `None` if the saga has changed since it was read.
-    pub(super) async fn change_saga(&self, change: Change, deadline: Deadline) -> Result<Option<Stored>, ApiError> {
+    pub(super) async fn change_saga(
+        &self,
+        change: Change,
+        deadline: Deadline,
+    ) -> Result<Option<StoredState>, ApiError> {
         let Change { request, next } = change;
         let Some(version) = self.append_states(request, deadline).await? else { return Ok(None) };
         let message_id = MessageId::parse(&version).map_err(|_| ApiError::unexpected_reply())?;
-        Ok(Some(Stored { message_id, version, ..next }))
+        Ok(Some(StoredState { message_id, version, ..next }))
     }
 
     /// Appends, and returns the new version; `None` if the stream has another version than the expected one.
@@ -226,7 +242,7 @@ impl Session {
     /// How long an attempt may still be running. `None` if the state is no claim, or the claim has expired.
     pub(in crate::features::sagas) async fn claim_time(
         &self,
-        stored: &Stored,
+        stored: &StoredState,
         deadline: Deadline,
     ) -> Result<Option<Duration>, ApiError> {
         if !stored.state.claimed || is_planted(Bug::CompensationOvertakesAction) {

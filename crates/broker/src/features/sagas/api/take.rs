@@ -1,4 +1,4 @@
-//! Claims an attempt.
+//! `TakeSagaStep`: claims an attempt of a step for a worker.
 //!
 //! A response can be lost with its node. A repeated request recognises its own claim and renews it, so that a failover
 //! costs no saga an attempt.
@@ -8,7 +8,7 @@ use quorate_model::saga::{CLAIM_TIME, SagaEvent};
 use quorate_proto::v1;
 
 use super::poll::postpone;
-use super::store::{Stored, TRACE};
+use super::store::{StoredState, TRACE};
 use super::token::CLAIMED;
 use super::{millis, topic_of};
 use crate::delivery::dispatch::AckAction;
@@ -79,8 +79,8 @@ impl Session {
     }
 }
 
-fn attempt(claim: Stored) -> v1::SagaAttempt {
-    let Stored { state, mut trace, .. } = claim;
+fn attempt(claim: StoredState) -> v1::SagaAttempt {
+    let StoredState { state, mut trace, .. } = claim;
     let [traceparent, tracestate] = TRACE.map(|name| trace.remove(name).unwrap_or_default());
     v1::SagaAttempt {
         key: state.key(),

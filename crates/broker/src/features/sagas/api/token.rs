@@ -3,15 +3,17 @@
 use quorate_model::Reason;
 use quorate_model::saga::SagaState;
 
-use super::store::Stored;
+use super::store::StoredState;
 use super::subscription_of;
 use crate::features::sagas::engine::token::Token;
 use crate::platform::error::ApiError;
 
-/// The attribute of a claim that has the ack id of its token. It identifies a repeated take, and the claim's report.
+/// The attribute in which a claim stores the ack id of its token. By it, a repeated `TakeSagaStep` recognises its own
+/// claim, and `ReportSagaStep` the claim that it reports on.
 pub(super) const CLAIMED: &str = "claimed_with";
 
-/// The attribute of a reported outcome that has the ack id of its token. It identifies a repeated report.
+/// The attribute in which a reported outcome stores the ack id of its token. By it, a repeated `ReportSagaStep`
+/// recognises that it was already accepted.
 pub(super) const REPORTED: &str = "reported_with";
 
 impl<'a> Token<'a> {
@@ -27,7 +29,7 @@ impl<'a> Token<'a> {
     }
 
     /// Whether a state is the claim that was taken with this token.
-    pub(super) fn has_claimed(&self, stored: &Stored) -> bool {
+    pub(super) fn has_claimed(&self, stored: &StoredState) -> bool {
         stored.state.claimed && self.is_current(&stored.state) && stored.claimed_with == Some(self.ack_id)
     }
 }

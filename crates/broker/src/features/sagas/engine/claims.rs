@@ -15,16 +15,18 @@ use tokio::time::Instant;
 /// How long a claim outlasts its step's timeout, so that the outcome can be reported.
 pub(crate) const CLAIM_GRACE: Duration = Duration::from_secs(5);
 
-/// Added for a claim from before an outage. Its worker may be waiting for a node that no longer answers.
+/// Further time for a claim that was stored before an outage. Its worker may be waiting for a node that no longer
+/// answers.
 const OUTAGE_GRACE: Duration = Duration::from_secs(10);
 
-/// A longer time between two confirmations counts as an outage: the process was frozen.
+/// If two calls of [`Claims::confirm`] are further apart than this, the process was frozen, which counts as an outage.
 const CONFIRMATION_GAP_MAX: Duration = Duration::from_secs(3);
 
 /// How long an expired claim is kept.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 
-/// Claims that are timed as soon as they are stored. As many again are timed once a caller asks about them.
+/// The most claims whose timers start when they are read from the log. Up to twice as many are timed in all: the timers
+/// of the further claims start when a caller first asks about them.
 const CLAIMS_MAX: usize = 100_000;
 
 /// The claims of one partition, by saga id.
@@ -34,6 +36,7 @@ pub(super) struct Claims {
     resumed: (Instant, Offset),
     /// When the partition was last known to work.
     confirmed: Instant,
+    /// When expired claims were last removed.
     swept: Instant,
 }
 

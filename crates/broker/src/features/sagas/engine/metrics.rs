@@ -9,7 +9,7 @@ use quorate_model::saga::{SagaState, SagaStatus};
 
 use crate::platform::metrics::{MetricFactory, encode, gauge_value, text};
 
-/// Steps per bus that have a series of their own. The others are counted as `other`.
+/// The most steps of one bus that have a series of their own. Further steps are counted under the label `other`.
 const STEPS_MAX: usize = 200;
 
 const ENDS: [SagaStatus; 2] = [SagaStatus::Completed, SagaStatus::Compensated];
@@ -42,7 +42,7 @@ impl SagaMetrics {
         let failed_attempts = make.counters("sagas_failed_attempts_total", help, &["bus", "step"])?;
         let help = "Sagas with a compensation that has failed as often as its step has attempts.";
         let stuck = make.gauges("sagas_stuck", help, &["bus", "partition"])?;
-        // From 10 ms to two days.
+        // The buckets range from 10 ms to two days.
         let options = HistogramOpts::new("quorate_sagas_duration_seconds", "Time from the start of a saga to its end.");
         let duration = HistogramVec::new(options.buckets(exponential_buckets(0.01, 4.0, 13)?), &["bus"])?;
         make.register(&duration)?;

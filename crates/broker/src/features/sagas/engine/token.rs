@@ -9,7 +9,7 @@ use quorate_model::AckId;
 pub(crate) struct Token<'a> {
     pub(crate) step: &'a str,
     pub(crate) ack_id: AckId,
-    /// The turn of the delivered state.
+    /// The `turn` of the delivered state. If the saga has another turn by now, the token is outdated.
     pub(crate) turn: u64,
     pub(crate) saga_id: &'a str,
 }

@@ -1,5 +1,5 @@
-//! Records in the map which steps the states of a bus have named, so that the subscription of a new step needn't filter
-//! all earlier states (ADR 0093).
+//! Records in the cluster map which steps the states of a bus have named, up to some offset. The subscription of a step
+//! that isn't among them can start at that offset, instead of filtering all earlier states (ADR 0093).
 
 use std::time::Duration;
 
@@ -18,10 +18,12 @@ use crate::platform::limits::REQUEST_TIME_MAX;
 use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
 
+/// How often the task checks whether the record is due for an update.
 const PERIOD: Duration = Duration::from_millis(500);
-/// A change of the map covers at least this many states.
+/// The record is updated only after at least this many new states, because each update changes the cluster map.
 const STATES_MIN: u64 = 1_000;
-/// A bus that is never idle for a [`PERIOD`] changes the map this often.
+/// Normally the record is updated when the bus has been idle for a [`PERIOD`]. If the bus is never idle, it is updated
+/// after this time.
 const BUSY_PAUSE: Duration = Duration::from_secs(600);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(30);
 
@@ -39,7 +41,7 @@ pub(super) async fn record(cluster: &Cluster, partition: &Partition) {
         let recorded = map.saga_steps_end(topic);
         let is_due = last_end.replace(end) == Some(end) || recorded_at.elapsed() >= BUSY_PAUSE;
         let is_single = map.topic_by_id(topic).is_some_and(|it| it.partition_count() == 1);
-        // The log is shorter than the record after a restore of older data.
+        // After a restore of older data, the log ends before the recorded offset. The record is then replaced at once.
         let is_outdated = end.checked_since(recorded).is_none_or(|new| is_due && new >= STATES_MIN);
         if map.writable_level() < HINTS_LEVEL || !is_single || !is_outdated {
             continue;

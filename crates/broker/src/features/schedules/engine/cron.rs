@@ -23,7 +23,7 @@ pub(super) fn parse(expression: &str) -> Result<Cron, ApiError> {
         ));
     }
     parse_fields(&fields).ok_or_else(|| {
-        // The library's errors don't name the field.
+        // The library's errors don't name the wrong field, so it is found by parsing each field alone.
         let is_wrong = |nth: &usize| {
             let alone = (0..FIELDS.len()).map(|at| fields.get(at).filter(|_| at == *nth).copied().unwrap_or("*"));
             fields.len() > 1 && parse_fields(&Vec::from_iter(alone)).is_none()
@@ -35,7 +35,8 @@ pub(super) fn parse(expression: &str) -> Result<Cron, ApiError> {
     })
 }
 
-/// Whether an expression names times of day. One for every hour doesn't, and continues through a change of the clocks.
+/// Whether an expression names times of day, which it does unless it matches every hour. An expression for every hour
+/// keeps its rhythm when the clocks change for daylight saving time.
 pub(super) fn has_times_of_day(cron: &Cron) -> bool {
     cron.pattern.hours.values().len() < 24
 }
@@ -47,7 +48,8 @@ fn parse_fields(fields: &[&str]) -> Option<Cron> {
         return Some(cron);
     }
 
-    // The library continues through a change of the clocks only for a wildcard, and not for `0-23`.
+    // The library keeps the rhythm through a change of the clocks only if the hour is `*`, and not for an equivalent
+    // such as `0-23`.
     if let Some(hour) = fields.get_mut(1) {
         *hour = "*".to_owned();
     }
@@ -55,7 +57,7 @@ fn parse_fields(fields: &[&str]) -> Option<Cron> {
 }
 
 fn parser(rule: FixedTimeRule) -> CronParser {
-    // Other schedulers read `5/15` as every 15 minutes from minute 5 on.
+    // `sloppy_ranges` reads `5/15` as every 15 minutes from minute 5 on, as other schedulers do.
     let builder = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).sloppy_ranges(true);
     builder.fixed_time_rule(rule).build()
 }

@@ -8,7 +8,8 @@ use quorate_model::meta::schedules::{Missed, Timing};
 use super::{cron, zones};
 use crate::platform::error::ApiError;
 
-/// An occurrence that is later than this shows downtime. A failover or a restart takes less.
+/// An occurrence that is overdue by more than this counts as missed during downtime, and the schedule's policy decides
+/// on it. A failover or a restart takes less time.
 pub(crate) const LATE_AFTER_MS: u64 = 60_000;
 
 /// The most missed or dropped occurrences of a cron expression that one step counts.
@@ -20,14 +21,14 @@ pub(crate) enum Times {
     Interval { interval_ms: u64, start_ms: u64 },
 }
 
-/// The occurrences that one step handles.
+/// The due occurrences that one step handles. A step is one command that moves a schedule's progress forward.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Due {
-    /// Those to publish, the oldest first.
+    /// The planned times of the occurrences to publish, the oldest first.
     pub(crate) published: Vec<u64>,
-    /// The number of those to leave out.
+    /// The number of occurrences that are missed, and not published.
     pub(crate) missed: u64,
-    /// The last of all.
+    /// The planned time of the last occurrence that the step handles, whether it is published or missed.
     pub(crate) through_ms: u64,
 }
 
@@ -41,7 +42,7 @@ impl Times {
     }
 
     fn interval(interval_ms: u64, start_ms: u64) -> Self {
-        // Only an import can have a shorter interval.
+        // The API refuses an interval below one second, but an imported schedule could have one.
         Self::Interval { interval_ms: interval_ms.max(1_000), start_ms }
     }
 
@@ -60,8 +61,9 @@ impl Times {
         }
     }
 
-    /// Whether there is an occurrence in each leap year at least. Without one, a search would go on for millennia, up
-    /// to the library's last year, 4999. So this searches only the last two leap years.
+    /// Whether the timing has an occurrence at least in each leap year. For a timing without occurrences, a search from
+    /// today would run through millennia, up to the library's last year, 4999. So this searches only the last two leap
+    /// years before that.
     pub(crate) fn recurs(&self) -> bool {
         const YEAR_4992_MS: u64 = 95_365_123_200_000;
         self.all_after(YEAR_4992_MS).nth(1).is_some()
@@ -73,7 +75,9 @@ impl Times {
         std::iter::from_fn(move || self.after(last_ms).inspect(|next_ms| last_ms = *next_ms))
     }
 
-    /// Decides on the occurrences after `through_ms`. `None`: none is due. After long downtime, more are due at once.
+    /// Decides which of the due occurrences after `through_ms` are published, and which are missed. Returns `None` if
+    /// none is due. After long downtime one call may handle only a part of them, so call again with the result's
+    /// `through_ms`.
     pub(crate) fn due(&self, mut through_ms: u64, now_ms: u64, policy: Missed) -> Option<Due> {
         let is_late = |planned_ms: u64| now_ms - planned_ms > LATE_AFTER_MS;
         let first_ms = self.after(through_ms).filter(|first_ms| *first_ms <= now_ms)?;
@@ -87,7 +91,9 @@ impl Times {
             missed = ((now_ms - first_ms) / interval_ms + 1).saturating_sub(kept as u64);
             through_ms = first_ms + missed * interval_ms - 1;
         }
-        // With three more occurrences of an expression, the next step still finds a late one first.
+        // If very many occurrences are due, this step only counts `COUNTED_MAX` of them as missed. It leaves at least
+        // three, which a cron expression spreads over two minutes or more, so the next step still begins with a late
+        // one and applies the policy.
         let most = COUNTED_MAX + kept + 2;
         let mut times = Vec::from_iter(self.all_after(through_ms).take_while(|it| *it <= now_ms).take(most));
         if times.len() == most {
@@ -217,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_day_fields_combine_as_the_guide_says() {
+    fn day_and_weekday_fields_combine_with_steps_and_special_characters() {
         // 1 January 2027 is a Friday.
         for (expression, expected) in [
             ("0 0 */1 * MON", "01-04T00:00 01-11T00:00"),
@@ -273,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_policy_applies_only_after_a_minute() {
+    fn the_policy_for_missed_occurrences_applies_only_when_one_is_over_a_minute_late() {
         let due =
             |now_ms, policy| Times::interval(20_000, 0).due(0, now_ms, policy).map(|it| (it.published, it.missed));
         assert_eq!(due(19_999, Missed::Latest), None);
@@ -293,7 +299,7 @@ mod tests {
         })]
 
         #[test]
-        fn counting_in_steps_gives_what_one_step_of_an_interval_does(
+        fn a_cron_expression_in_several_steps_publishes_and_misses_the_same_as_an_interval_in_one(
             minutes in 995_u64..1_110,
             extra_ms in 0..MINUTE,
             limit in 0_u32..100,

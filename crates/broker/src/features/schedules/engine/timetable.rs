@@ -1,4 +1,6 @@
-//! [`Timetable`]: when this node has to look at each schedule again. An idle schedule costs no work in between.
+//! [`Timetable`]: when this node must check each schedule again. A schedule costs no work between those times.
+//!
+//! The due schedules of one partition are checked together, which is called a visit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,10 +18,10 @@ use crate::routing::cluster::Cluster;
 /// The most schedules of one visit.
 const VISITED_MAX: usize = 256;
 
-/// A passing problem that outlasts this many attempts is reported.
+/// A transient problem is reported only after this many failed attempts in a row.
 const RETRIES_UNREPORTED: u32 = 40;
 
-/// The schedules of the cluster map, by the group of their partition.
+/// The schedules as of the last cluster map that was followed, and their entries by the Raft group of their partition.
 #[derive(Default)]
 pub(crate) struct Timetable(Mutex<(Schedules, BTreeMap<GroupId, Partition>)>);
 
@@ -32,15 +34,16 @@ struct Partition {
 
 struct Entry {
     schedule: Arc<Schedule>,
-    /// Nothing is to do before this time. Another leader's steps only move the next occurrence later.
+    /// The schedule needs no visit before this time. That stays true while another node leads the partition, because
+    /// its steps can only move the next occurrence later.
     wake_ms: u64,
-    /// Why this node's last attempt has failed. Empty: it hasn't.
+    /// Why this node's last attempt to publish has failed. Empty if there is no problem to report.
     problem: String,
-    /// The number of attempts in a row that have failed for a passing cause.
+    /// The number of attempts in a row that have failed for a transient cause.
     retries: u32,
 }
 
-/// The schedules of a led partition that may have an occurrence.
+/// The schedules that are due for a check, in one partition that this node leads.
 pub(crate) struct Visit {
     pub(crate) group: RaftGroup,
     pub(crate) partition: PartitionId,
@@ -52,7 +55,7 @@ pub(crate) struct Visited {
     pub(crate) named: Named,
     pub(crate) wake_ms: u64,
     pub(crate) problem: String,
-    /// Whether the problem usually passes at once, as a change of the leader does.
+    /// Whether the problem is transient, as a change of the leader is.
     pub(crate) is_passing: bool,
 }
 
@@ -89,7 +92,7 @@ fn partition_of(map: &ClusterMap, schedule: &Schedule) -> Option<(PartitionId, G
 }
 
 impl Timetable {
-    /// Takes over the schedules of a map. Those that have changed are looked at again.
+    /// Updates the timetable to the schedules of a cluster map. Each schedule that has changed is due at once.
     pub(crate) fn follow(&self, map: &ClusterMap) {
         let (source, partitions) = &mut *self.0.lock();
         let mut changed = BTreeSet::from_iter(map.schedules_changed_since(source).into_iter().map(|(name, _)| name));
@@ -122,7 +125,7 @@ impl Timetable {
         *source = map.schedules().clone();
     }
 
-    /// Has all schedules looked at again.
+    /// Makes all schedules due at once.
     pub(crate) fn wake_all(&self) {
         for partition in self.0.lock().1.values_mut() {
             partition.entries.values_mut().for_each(|entry| entry.wake_ms = 0);
@@ -135,8 +138,8 @@ impl Timetable {
         self.0.lock().1.is_empty()
     }
 
-    /// Returns at most `most` visits that are due outside the `busy` groups, and the time of the next one. The longest
-    /// wait goes first.
+    /// Returns at most `most` visits that are due, the most overdue first, and the time at which the next visit becomes
+    /// due. The Raft groups in `busy` are skipped, because their last visit is still running.
     pub(crate) fn due(
         &self,
         cluster: &Cluster,
@@ -187,7 +190,8 @@ impl Timetable {
         entries.filter(|(_, it)| !it.problem.is_empty()).map(|(name, _)| name.clone()).collect()
     }
 
-    /// The status of the named schedules whose partitions this node leads. Without names: of the failing ones.
+    /// The status of the named schedules whose partitions this node leads. If `names` is empty, the result has the
+    /// failing schedules instead.
     pub(crate) fn statuses(&self, cluster: &Cluster, names: &[String]) -> BTreeMap<String, v1::ScheduleStatus> {
         let map = cluster.map.current();
         let failing = if names.is_empty() { self.failing(cluster) } else { Vec::new() };

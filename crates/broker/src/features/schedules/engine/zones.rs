@@ -38,7 +38,8 @@ pub(super) fn find(name: &str) -> Result<TimeZone, ApiError> {
     })
 }
 
-/// The older database still serves the names that the newer one lacks. One of unknown version counts as older.
+/// Looks a zone up in the newer database, and then in the older one. `version` is that of the machine's database, which
+/// counts as the older one if its version is unknown.
 fn find_in(machine: &TimeZoneDatabase, version: Option<&str>, name: &str) -> Option<TimeZone> {
     let built_in = &TimeZoneDatabase::bundled();
     let (newer, older) = if version.is_some_and(is_newer) { (machine, built_in) } else { (built_in, machine) };

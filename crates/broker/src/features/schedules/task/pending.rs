@@ -1,4 +1,5 @@
-//! [`Pending`]: the occurrences of one schedule that are neither published nor counted yet, and the progress past them.
+//! [`Pending`]: the occurrences of one schedule that are neither published nor counted yet, and the calculation of the
+//! schedule's progress after them.
 
 use quorate_model::Reason;
 use quorate_model::meta::schedules::EndedPeriod;
@@ -7,7 +8,7 @@ use quorate_model::partition::schedules::{LocalProgress, ProgressDetails, Schedu
 use crate::features::schedules::engine::{Named, Times, time_text};
 use crate::platform::error::ApiError;
 
-/// Progress that is this far ahead comes from a wrong clock.
+/// Progress that lies this far in the future was stored by a leader whose clock was wrong.
 const AHEAD_MS_MAX: u64 = 60 * 60_000;
 
 /// The occurrences of `times` after `progress.through_ms`.
@@ -16,7 +17,8 @@ pub(super) struct Pending {
     pub(super) times: Times,
     pub(super) progress: ScheduleProgress,
     pub(super) details: ProgressDetails,
-    /// Set if a pause or a new timing has dropped the occurrences. Those up to this time are only counted.
+    /// Set if the occurrences belong to a period that a pause or a new timing has ended. The occurrences up to this
+    /// time are then counted as dropped, and not published.
     pub(super) dropped_until_ms: Option<u64>,
 }
 
@@ -32,7 +34,10 @@ pub(super) struct Advance {
 
 impl Pending {
     /// Returns the dropped occurrences of an ended period, or else the occurrences of the present timing. The dropped
-    /// ones come first, because later progress would pass them. `None`: the schedule is paused, and has none.
+    /// occurrences come first, because they couldn't be counted once the progress has passed them. Returns `None` if
+    /// the schedule is paused and has no dropped occurrences.
+    ///
+    /// `stored` and `details` are the schedule's progress in its partition.
     pub(super) fn of(
         named: &Named,
         (stored, details): (ScheduleProgress, ProgressDetails),
@@ -67,12 +72,14 @@ impl Pending {
             return Err(ApiError::new(Reason::ResourceUnusable, text));
         }
 
-        // This node's time zone database may put the last handled time of day later than its leader's did.
+        // The leader that handled the last occurrence may have had another time zone database. If this node's database
+        // puts that time of day later, it must not be published again.
         let times = Times::of(&schedule.definition.timing)?;
         let local = details.local.filter(|local| local.since_ms == schedule.since_ms);
         let handled_ms = local.and_then(|local| times.instant_of(local.through_ms)).unwrap_or_default();
 
-        // If the database puts that time of day earlier, the times in between have passed, as after a change of clocks.
+        // If this node's database puts that time of day earlier, the occurrences in between have already passed. They
+        // are counted like those that a change of the clocks skips.
         let has_moved = local.is_some_and(|local| times.local_time(through_ms).is_some_and(|it| it > local.through_ms));
         let passed = has_moved.then(|| times.count(handled_ms, through_ms)).flatten().map_or(0, |(count, _)| count);
         let mut pending = pending(times, through_ms.max(handled_ms), None);
@@ -85,7 +92,7 @@ impl Pending {
         self.times.after(self.progress.through_ms).unwrap_or(u64::MAX)
     }
 
-    /// Decides on the occurrences that are due.
+    /// Decides which due occurrences are published, and computes the progress after them.
     pub(super) fn advance(&self, now_ms: u64) -> Advance {
         let (_, schedule) = &self.named;
         let mut next =
@@ -163,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_counts_the_occurrences_that_were_due_and_none_during_it() {
+    fn occurrences_due_before_a_pause_count_as_dropped_and_those_during_it_are_not_counted() {
         let running = schedule(cron("* * * * *", "UTC"), DAY);
         let mut stored = Stored::default();
         assert_eq!(stored.visit(running.clone(), &[], DAY + MINUTE), [DAY + MINUTE]);
@@ -179,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_timing_counts_the_due_occurrences_of_the_earlier_ones_before_it_publishes() {
+    fn due_occurrences_of_replaced_timings_count_as_dropped_before_the_new_timing_publishes() {
         let periods = [
             EndedPeriod { timing: Timing::Interval(MINUTE), since_ms: DAY, until_ms: DAY + 3 * MINUTE },
             EndedPeriod {
@@ -202,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_of_day_that_the_clocks_skip_is_counted_and_not_as_missed() {
+    fn a_time_of_day_that_the_clocks_skip_counts_as_skipped_and_not_as_missed() {
         let mut stored = Stored::default();
         let nightly = schedule(cron("0,30 2 * * *", "Europe/Berlin"), DAY + 12 * HOUR);
         assert_eq!(stored.visit(nightly, &[], DAY + 30 * HOUR), [DAY + 25 * HOUR]);
@@ -210,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_times_of_day_that_another_database_puts_into_the_past_are_counted() {
+    fn times_of_day_that_another_time_zone_database_puts_into_the_past_count_as_skipped() {
         let half_hourly = |zone: &str| schedule(cron("0,30 9-17 * * *", zone), DAY);
         let mut stored = Stored::default();
         assert_eq!(stored.visit(half_hourly("UTC"), &[], DAY + 9 * HOUR), [DAY + 9 * HOUR]);

@@ -25,15 +25,15 @@ use crate::platform::partition::Partition;
 use crate::routing::router::Routing;
 use crate::session::broker::Broker;
 
-/// The pause after a step that wasn't committed, and after one that was refused.
+/// The pauses before the next attempt: after a transient failure, and after a failure that is likely to last.
 const RETRY_MS: u64 = 250;
 const PROBLEM_RETRY_MS: u64 = 5_000;
 
-/// A step takes no further schedule from this many messages or bytes on.
+/// A step takes no further schedule once it has this many messages or bytes.
 const STEP_MESSAGES: usize = 1_000;
 const STEP_BYTES: usize = 1 << 20;
 
-/// A step that is being built.
+/// A step that is being built: one command that appends the due messages of some schedules, and moves their progress.
 struct Step<'a> {
     broker: &'a Broker,
     map: Arc<ClusterMap>,
@@ -112,9 +112,11 @@ async fn publish(
     if pending.iter().any(|it| it.progress.is_imported) {
         find_imported(broker, &partition, &mut pending).await?;
     }
+
     // A pause, a deletion or a revocation that was acknowledged before the occurrence must stop it.
     let newest = cluster.newest_map(Deadline::after(MAP_CATCH_UP)).await;
-    // Versions go back if the metadata is restored from an older snapshot than the partition.
+    // Replicas refuse a step whose map version is lower than that of an earlier step. The newest map can have a lower
+    // version if the metadata was restored from an older snapshot than the partition, so the version is raised then.
     let least_version = newest.as_ref().and_then(|_| group.look(|machine| machine.schedules().map_version));
     let map = newest.unwrap_or_else(|| cluster.map.current());
     let map_version = map.version.max(least_version.unwrap_or_default());
@@ -122,6 +124,7 @@ async fn publish(
     if cluster.env.is_time_uncertain() || !group.leadership().is_self {
         return Err(ApiError::no_leader(&partition.label()));
     }
+
     let (changes, details, records) = Default::default();
     let mut step = Step { broker, map, partition, now_ms, changes, details, records, bytes: 0, missed: 0 };
     let mut results = Vec::new();
@@ -140,6 +143,7 @@ async fn publish(
         }
         tokio::task::yield_now().await;
     }
+
     if let Err(error) = step.commit(seen, map_version).await {
         let now_ms = cluster.env.wall_clock_ms();
         included = included.into_iter().map(|it| failed(it.named, &error, now_ms)).collect();
@@ -148,7 +152,8 @@ async fn publish(
     Ok(results)
 }
 
-/// Moves imported progress past the occurrences that the log has. A copy reads its positions before its messages.
+/// Moves imported progress past the occurrences that are already in the log. A backup or a mirror reads the progress
+/// before the messages, so the log may have later occurrences, which must not be published again.
 async fn find_imported(broker: &Broker, partition: &Partition, pending: &mut [Pending]) -> Result<(), ApiError> {
     let cluster = &broker.cluster;
     let latest_ms = broker.cluster.env.wall_clock_ms() + LATE_AFTER_MS;
@@ -197,7 +202,8 @@ impl Step<'_> {
         Ok(wake_ms)
     }
 
-    /// Checks the messages of occurrences as those of their owner, and adds them.
+    /// Builds the messages for the `planned` times, and adds them to the step. They must pass the topic's rules, and
+    /// are charged to the quotas of the schedule's owner.
     async fn append(&mut self, (name, schedule): &Named, planned: &[u64]) -> Result<(), ApiError> {
         let owner = schedule.owner.as_ref().map(|owner| &owner.caller);
         let publisher = owner.filter(|_| self.map.access.mode != AccessMode::Open).map(|it| Arc::from(it.to_string()));

@@ -13,7 +13,7 @@ use quorate_proto::catalog::SchemaBinding;
 use super::{Compatibility, Compiled, Encoding, SchemaType, Validation, Validator, Validators, enforced_binding};
 use crate::platform::error::ApiError;
 
-/// After this time, the rest of a batch waits behind the checks of other publishers.
+/// The checks of a batch run in turns of this length. Between two turns, the checks of other publishers may run.
 const TURN: Duration = Duration::from_millis(10);
 /// The most time that the checks of one batch may run.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(10);
@@ -23,10 +23,12 @@ const MEMORY_PER_BYTE: usize = 750;
 
 /// Checking a batch ends after this many violations.
 const VIOLATIONS_MAX: usize = 10_000;
-/// Up to this many different errors in a batch, each refusal lists only the messages with one of them.
+/// A refusal lists the positions of the messages that have the batch's first error. If the batch has more different
+/// errors than this, it lists all invalid messages, so that the client needs no round trip for each error.
 const DIFFERENT_ERRORS_MAX: usize = 8;
 
-/// The id of the newest revision that a message matches, or why it doesn't match the newest of all.
+/// The id of the newest revision that a message matches. If it matches none, the reason why the newest accepted
+/// revision refuses it.
 type Verdict = Result<String, String>;
 
 impl Compiled {
@@ -35,7 +37,8 @@ impl Compiled {
             let data = if binding.registry_header { validator.without_registry_header(data)? } else { data };
             validator.check(binding.encoding(), data)
         };
-        // The newest revision reads all old messages, and an older one would take any bytes in a field that it lacks.
+        // For binary Protocol Buffers with backward compatibility, only the newest revision is tried. It accepts all
+        // older messages, and an older revision would accept any bytes in a field that it doesn't have.
         let is_newest_enough = (self.kind, self.compatibility, binding.encoding())
             == (SchemaType::ProtocolBuffer, Compatibility::Backward, Encoding::Binary);
         let accepted =

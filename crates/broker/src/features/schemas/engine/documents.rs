@@ -1,4 +1,5 @@
-//! Typed access to the catalog. A change is conditional on the version that it was derived from.
+//! Typed access to the documents of the catalog. A write or a deletion succeeds only if the document still has the
+//! version that the writer has read.
 
 use prost::Message;
 use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};

@@ -43,7 +43,8 @@ fn push(schema: &mut Schema, revision: Revision, now_ms: u64) -> String {
 }
 
 impl Validation {
-    /// Checks a revision that is about to be stored, and compares it with those of `schema`. Returns it with its level.
+    /// Checks a revision that is about to be stored, and compares it with the revisions of `schema`. Returns it with
+    /// the feature level that nodes need to compile it.
     ///
     /// # Errors
     /// `INVALID_ARGUMENT` or `SCHEMA_INCOMPATIBLE`.
@@ -65,8 +66,9 @@ fn needed_level(validator: &Validator) -> u32 {
     validator.beyond_basic_rules().map_or(0, |_| SCHEMA_FILES_LEVEL)
 }
 
-/// Checks that a new revision fits each stored one that the newest fits. So a revision that a forced one has broken
-/// counts no longer. `is_stored` says whether the schema already has the new revision's content.
+/// Checks that a new revision is compatible with the stored revisions. A stored revision is exempt if the newest one is
+/// already incompatible with it, which happens after a forced change. `is_stored` says whether the schema already has
+/// the new revision's content.
 fn compare(schema: &Schema, new: &Validator, is_stored: bool) -> Result<(), ApiError> {
     let kind = schema.r#type();
     let mode = schema.compatibility();
@@ -110,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_that_a_forced_one_has_broken_is_not_compared_again() {
+    fn a_revision_that_is_incompatible_with_a_later_forced_one_is_not_compared_again() {
         assert!(fits(&["int32 a = 1;", "string a = 1;"], "string a = 1; bool b = 2;"));
         assert!(!fits(&["int32 a = 1;", "string a = 1;"], "int32 a = 1;"));
         assert!(!fits(&["int32 a = 1;", ""], "string a = 1;"), "the first revision still counts");
