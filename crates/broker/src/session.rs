@@ -1,6 +1,7 @@
-//! [`Session`]: all that a front end may do with the broker.
+//! [`Session`]: all that a front end may do with the broker. A front end is the code that serves one protocol.
 //!
-//! This folder admits every operation, and has those that all protocols need. Each feature adds its own operations.
+//! This module admits every operation, by checking the caller's permissions and quotas. It also has the operations that
+//! all protocols need. Each feature adds its own operations.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -13,6 +14,7 @@
 //! | `principal` | holds the caller of a connection that authenticates once |
 //! | `guard`, `allowance` | rechecks the permissions of open streams, and applies quotas to their credit |
 //! | `caller_limits` | keeps one caller from using up a limit of the node |
+//! | `replica_limit` | enforces `limits.partitions_per_node` for every change that adds replicas |
 //! | `provenance` | records who published a message |
 //! | `reports` | asks all nodes at once |
 //! | `broker` | holds the parts of one node |
@@ -95,20 +97,20 @@ pub struct Session {
 
 /// A request that declares the permissions it needs, and how it counts against quotas.
 pub trait Governed: Message + Sync {
-    /// Whether it is served while the node shuts down.
+    /// Whether the request is served while the node shuts down.
     const WHILE_DRAINING: bool = false;
-    /// Whether it opens a stream, which must end when the caller loses a permission.
+    /// Whether the request opens a stream, which must end when the caller loses a permission.
     const LASTS: bool = false;
-    /// Whether it contains messages to store.
+    /// Whether the request contains messages to store.
     const PUBLISHES: bool = false;
     /// Whether those messages only free storage, so that a storage quota doesn't refuse them.
     const FREES: bool = false;
-    /// Whether its response contains messages.
+    /// Whether the response contains messages, which count against the quota for reading.
     const READS: bool = false;
-    /// Whether it contains a message that isn't stored.
+    /// Whether the request contains a message that is passed on without being stored, as in request and reply.
     const SENDS: bool = false;
-    /// Whether it is served even when a quota is exhausted. This applies to requests that settle deliveries, which
-    /// would otherwise be redelivered, and to requests that may end the overload.
+    /// Whether the request is served even when a quota is exhausted. This applies to requests that settle deliveries,
+    /// which would otherwise be redelivered, and to requests that may end the overload.
     const EXEMPT: bool = false;
 
     /// Lists the permissions that the caller needs.
@@ -208,8 +210,8 @@ impl Session {
         Ok(meters)
     }
 
-    /// Fails if the cluster has closed, or the caller's key was revoked, since its admission. A list has then left out
-    /// everything that it may not see.
+    /// Fails if the cluster has been closed, or the caller's key revoked, since the request was admitted. A list leaves
+    /// out what the caller may not see, so without this check it would succeed as an empty list.
     pub(crate) async fn confirm_caller(&self) -> Result<(), ApiError> {
         if self.cluster.map.current().access.mode != AccessMode::Closed {
             return Ok(());
@@ -232,6 +234,7 @@ impl Session {
         if self.caller.is_system {
             return Ok(Meters::default());
         }
+
         let access = &self.broker.access;
         let is_first = self.checked().is_none();
         if is_first && !admission.while_draining {
@@ -243,12 +246,15 @@ impl Session {
             self.checked().get_or_insert_default();
             return Ok(Meters::default());
         }
-        // An observed cluster must record each missing permission only once.
+
+        // A permission that this session has already checked isn't checked again. A cluster in the mode `observed`
+        // records each missing permission, and must do that only once for a request.
         let is_checked = |checked: &Vec<Need>| Needs::of(&map, ask).iter().all(|need| checked.contains(need));
         let is_new = !self.checked().as_ref().is_some_and(is_checked);
         if is_new {
             access.check(&self.caller, ask, false).await?;
         }
+
         let map = self.cluster.map.current();
         let needs = Needs::of(&map, ask);
         let meters = access.quotas.on(&map, &self.caller, needs.iter().filter_map(Need::metered_name));
@@ -258,6 +264,7 @@ impl Session {
             (false, Some(resource)) => meters.check(resource)?,
             (false, None) => {}
         }
+
         if is_new {
             self.checked().get_or_insert_default().extend(needs);
         }

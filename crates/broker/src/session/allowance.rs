@@ -1,5 +1,5 @@
-//! Releases a subscriber's credit no faster than its quotas allow. Throttled messages stay in the partition, where no
-//! ack deadline runs.
+//! Passes the credit that a subscriber grants on to the dispatcher, no faster than the subscriber's quotas allow. So
+//! throttled messages aren't delivered, and no ack deadline runs for them.
 
 use quorate_model::SubscriptionName;
 use quorate_model::access::Resource;
@@ -34,7 +34,7 @@ impl Allowance {
         self.release_credit();
     }
 
-    /// Bytes of credit that this node holds.
+    /// The bytes of unused credit at this node, whether they were released to the window or not.
     pub(crate) fn bytes(&self) -> u64 {
         self.kept.bytes + self.window.bytes()
     }

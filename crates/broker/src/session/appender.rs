@@ -29,7 +29,8 @@ use crate::platform::error::ApiError;
 use crate::platform::partition::Partition;
 use crate::platform::yielding::pace_decompression;
 
-/// How long after a refusal further batches are refused without refreshing keys and grants.
+/// A refused batch makes the node refresh its keys and grants. For this long afterwards, further batches are refused
+/// without another refresh.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
 
 /// How long a stream is delayed while a quota is exhausted. After that its batches are refused, because clients would
@@ -40,9 +41,11 @@ const DELAYED_FOR: Duration = Duration::from_secs(3);
 pub struct Appender {
     session: Session,
     fairness_key: FairnessKey,
-    /// Fixed for the stream, so that a producer keeps its state when its token expires.
+    /// The hash of the caller that keeps its producers apart from those of other callers. It is fixed for the stream,
+    /// so that a producer keeps its state when its token expires.
     producer_scope: u64,
-    /// The map version that refused a batch after a refresh, and the time until which it is treated as current.
+    /// The version of the cluster map with which a batch was refused after a refresh, and the time until which that
+    /// version needs no further refresh.
     refused_by: Option<(u64, Instant)>,
     /// The quotas that the last batch was charged to.
     meters: Meters,
@@ -124,7 +127,7 @@ impl Appender {
         cluster.check_open(to.topic).await?;
         let batch = self.check_batch(batch, &partition).await?;
         if batch.len_bytes() > received {
-            // It was rebuilt without compression.
+            // The batch has grown, because the check of its provenance has rebuilt it without compression.
             drop(permit);
             permit = self.session.reserve_as(&self.fairness_key, batch.len_bytes())?;
             self.meters.charge(Resource::In, batch.len_bytes() - received);

@@ -44,18 +44,19 @@ pub struct Broker {
     pub(crate) push: PushEngine,
     /// The retention of a new topic that sets none.
     pub(crate) default_retention: quorate_model::Retention,
-    /// A cluster map, and its copy for front ends.
+    /// The cache of [`Session::metadata`](crate::Session::metadata): the last cluster map that was asked for, and its
+    /// copy without secrets.
     pub(crate) map_without_secrets: parking_lot::Mutex<(std::sync::Weak<ClusterMap>, Arc<ClusterMap>)>,
     pub(crate) storage: Storage,
     pub(crate) scrubber: Scrubber,
-    /// The number of replicas that a node is sized for.
+    /// The setting `limits.partitions_per_node`: the number of replicas that a node is sized for.
     pub(crate) partitions_per_node: usize,
     /// Round-robin counter for publish requests without key or partition. Each request goes to one partition.
     pub(crate) round_robin: AtomicU32,
 }
 
 impl Broker {
-    /// Dispatching runs on `client_runtime`.
+    /// Builds the broker's parts. The delivery of messages to consumers runs on `client_runtime`.
     pub(crate) fn new(
         cluster: &Arc<Cluster>,
         storage: Storage,
@@ -64,6 +65,7 @@ impl Broker {
     ) -> Self {
         let dispatch = Arc::new(Dispatch::new(Arc::clone(cluster), client_runtime));
         cluster.router.groups().set_before_transfer(Arc::<Dispatch>::downgrade(&dispatch));
+
         Self {
             cluster: Arc::clone(cluster),
             access: Arc::new(AccessControl::new(Arc::clone(cluster), &settings.limits)),

@@ -1,4 +1,4 @@
-//! A session's share of the node's limits.
+//! Keeps one caller from using up a limit of the node: finds the caller's part of each limit, and paces its publishes.
 
 use super::Session;
 use crate::access::pacing::Publisher;
@@ -25,14 +25,14 @@ impl Session {
         }
     }
 
-    /// Waits while the caller has so much in flight that it would delay other publishers. A front end calls it just
-    /// before it submits a batch, and reads no further one meanwhile, so that the backlog waits at the sender.
+    /// Waits while the caller has so much in flight that it would delay other publishers. A front end calls this just
+    /// before it submits a batch, and reads no further batch meanwhile, so that the backlog waits at the sender.
     pub async fn await_turn(&self) {
         let pacing = &self.broker.access.pacing;
         if pacing.is_active()
             && let Some(publisher) = self.paced_publisher()
         {
-            // Boxed, because every publish would carry the timers of this rare wait.
+            // The future is boxed. Otherwise the timers of this rare wait would enlarge the future of every publish.
             Box::pin(pacing.turn(&publisher)).await;
         }
     }

@@ -12,7 +12,7 @@ use crate::platform::error::ApiError;
 use crate::platform::limits::PEER_CALL_TIMEOUT;
 
 impl Session {
-    /// Commits a command in the metadata group, together with its caller.
+    /// Commits a command in the metadata's Raft group, together with its caller's name for the audit log.
     pub(crate) async fn change(&self, command: &MetaCommand, deadline: Deadline) -> Result<MetaReply, ApiError> {
         self.change_as_owner(command, false, deadline).await
     }
@@ -76,8 +76,8 @@ impl Session {
         self.change(&MetaCommand::Note(note), deadline).await.map(drop)
     }
 
-    /// Records an operation that programs repeat often, and that must work while the audit log doesn't. The first one
-    /// gets an event at once; repeats are counted, and reported once a minute.
+    /// Records an operation that programs repeat often, and that must also work when the audit log can't be written.
+    /// Its first occurrence gets an event at once. Repeats are counted, and reported once a minute.
     pub(crate) async fn audit_frequent(&self, action: &'static str, name: &str, detail: String) {
         if !self.is_audited() {
             return;

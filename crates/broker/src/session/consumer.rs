@@ -42,14 +42,14 @@ pub struct SubscribeOptions {
     pub credit: Credit,
     /// Whether the client prefetches. Then only deliveries reported by [`Consumer::note_taken`] count as attempts.
     pub prefetches: bool,
-    /// Whether the consumer gets [`ConsumerEvent::InFlight`]. What it notes as taken is then only an estimate, which
-    /// applies to the deliveries that are in flight at [`Consumer::detach`].
+    /// Whether the consumer gets [`ConsumerEvent::InFlight`]. Its calls of [`Consumer::note_taken`] are then only an
+    /// estimate, which applies to the deliveries that are in flight at [`Consumer::detach`].
     pub follows_leases: bool,
     /// Whether a partition that stays without a leader is reported as [`ConsumerEvent::Lost`]. Otherwise a consumer
     /// with forwarding waits for it, and fails only when all its partitions lack a leader.
     pub partition_errors: bool,
-    /// Whether its messages stay in flight when leadership is transferred, or this node shuts down. A partition that
-    /// ends in this way is reported as [`ConsumerEvent::Lost`] with `leases_kept`.
+    /// Whether the consumer's messages stay in flight when leadership is transferred, or this node shuts down. A
+    /// partition that ends in this way is reported as [`ConsumerEvent::Lost`] with `leases_kept`.
     pub keeps_leases: bool,
     /// Whether the consumer gets [`ConsumerEvent::Recalled`] and [`ConsumerEvent::RecalledAll`]. Ignored without
     /// `prefetches`.
@@ -58,15 +58,15 @@ pub struct SubscribeOptions {
     pub consumer_name: String,
 }
 
-/// What happens on a consumer's stream.
+/// An event on a consumer's stream.
 pub enum ConsumerEvent {
     /// Messages of one partition, in order.
     Delivered(Vec<Delivery>),
     /// The result of an action passed to [`Consumer::settle`]. A cancel that ends a lease is reported as the result of
     /// an extension.
     AckResult(AckResult),
-    /// Leases have ended, for any reason and through any node. Gives the partition index and what is still in flight
-    /// there.
+    /// Leases have ended, for any reason and through any node. Gives the partition's index, and the consumer's messages
+    /// and bytes that are still in flight there.
     InFlight(u32, Credit),
     /// The client is to return those of these deliveries that it hasn't started.
     Recalled(Vec<AckId>),
@@ -95,7 +95,7 @@ pub struct Consumer {
     tracking: Reservation,
     /// Actions that were forwarded to other nodes.
     forwarded: JoinSet<Vec<AckResult>>,
-    /// While the node shuts down, the end of the time in which the partitions are detached.
+    /// Set once the node shuts down: the deadline for detaching from the partitions.
     detached_by: Option<Instant>,
 }
 
@@ -114,14 +114,16 @@ impl Session {
             let (subscription, topic, partitions) = self.consumed_partitions(name, &options.partitions).await?;
             let mut allowance = Allowance::new(self, &subscription.name);
             allowance.put(options.credit);
+
             let dispatch = &self.broker.dispatch;
             let (mut member, events) =
                 dispatch.session(allowance.window().clone(), options.prefetches.then(PrefetchProgress::default));
             member.follows_leases = options.follows_leases;
             member.answers_recalls = options.answers_recalls && options.prefetches;
-            // An older successor would deliver again what the consumer keeps.
+            // A next leader of an older release wouldn't take the leases over, and would deliver those messages again.
             member.keeps_leases = options.keeps_leases && self.cluster.map.current().writable_level() >= SHARES_LEVEL;
             member.identity = self.consumer_identity(ConsumerKind::Stream, &options.consumer_name)?;
+
             Ok(Consumer {
                 session: self.clone(),
                 partitions: partitions.iter().map(|partition| (partition.id, partition.clone())).collect(),
@@ -201,7 +203,7 @@ impl Consumer {
         }
     }
 
-    /// Waits for an event, and returns it with those that came at the same time. Cancel-safe.
+    /// Waits for an event, and returns it together with further events that are ready. Cancel-safe.
     ///
     /// # Errors
     /// If the node shuts down, the subscription is stopped, or no partition has a leader.
@@ -281,7 +283,8 @@ impl Consumer {
         .await;
     }
 
-    /// Reports a partition's end after all its deliveries, because their leases may be kept.
+    /// Returns all waiting events, followed by the event for a lost partition. The client must get the partition's last
+    /// deliveries first, because their leases may be kept.
     fn after_last_deliveries(&mut self, lost: Lost) -> Vec<ConsumerEvent> {
         let mut events = Vec::new();
         while let Ok(event) = self.events.try_recv() {

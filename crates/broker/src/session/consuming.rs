@@ -23,7 +23,7 @@ use crate::platform::limits::{
 };
 use crate::platform::partition::Partition;
 
-/// How long before the request's deadline a pull stops waiting, at most. It needs that time to detach and respond.
+/// A pull stops waiting at most this long before the request's deadline. It needs that time to detach and respond.
 const PULL_MARGIN_MAX: Duration = Duration::from_millis(250);
 
 /// How to pull.
@@ -106,10 +106,11 @@ impl Session {
                 let expected = format!("1 to {ACK_IDS_MAX}");
                 return Err(ApiError::invalid(Reason::InvalidArgument, "max_messages", &most, &expected));
             }
+
             let (subscription, topic, partitions) = self.consumed_partitions(subscription, options.partitions).await?;
             let mut deliveries = self.collect(&subscription, partitions, options).await?;
-            // The deliveries may not all fit: credit doesn't count keys and attributes, and the last message may exceed
-            // it.
+            // The deliveries may not all fit into one response: credit doesn't count keys and attributes, and the last
+            // message may exceed the credit. The excess is returned without counting as an attempt.
             let excess =
                 deliveries.split_off(fitting(&deliveries, DELIVERIES_BYTES, |it| response_bytes(it, topic.as_str())));
             if !excess.is_empty() {
@@ -124,6 +125,7 @@ impl Session {
                 )
                 .await;
             }
+
             meters.charge(Resource::Out, self.count_delivered(&topic, &deliveries));
             if meters.delay(Resource::Out).is_some() {
                 self.broker.diagnostics.samples.set_throttled(subscription.id);
@@ -155,6 +157,7 @@ impl Session {
         let leaderless = partitions.iter().find(|partition| !self.cluster.has_working_leader(partition)).cloned();
         let mut attached = Attachments::of(&self.broker.dispatch, subscription, partitions, &session, self.routing);
         drop(session);
+
         let mut deliveries = Vec::new();
         let remaining = self.deadline.remaining();
         let longest = remaining.saturating_sub((remaining / 4).min(PULL_MARGIN_MAX));
@@ -170,7 +173,8 @@ impl Session {
                     Ok(Some(_)) => {}
                     Ok(None) | Err(_) => break,
                 },
-                // Other partitions may still have messages.
+                // A lost partition fails the pull only if it was the last one, because the others may still have
+                // messages.
                 lost = attached.lost() => if attached.is_empty() && deliveries.is_empty() {
                     return Err(lost.error);
                 },
@@ -178,6 +182,7 @@ impl Session {
                 () = self.draining(), if deliveries.is_empty() => return Err(ApiError::draining()),
             }
         }
+
         // An empty response would hide that a partition has no leader.
         if let Some(partition) = leaderless.filter(|it| deliveries.is_empty() && !self.cluster.has_working_leader(it)) {
             let error = ApiError::no_leader(&partition.label());
@@ -225,7 +230,7 @@ impl Session {
     }
 }
 
-/// How many deliveries have at most `bytes_max` together; the first always fits.
+/// The number of deliveries, from the first on, that fit into `bytes_max` together. The first always counts as fitting.
 pub(crate) fn fitting(deliveries: &[Delivery], bytes_max: usize, bytes_of: impl Fn(&Delivery) -> usize) -> usize {
     let totals = deliveries.iter().scan(0, |total, delivery| {
         *total += bytes_of(delivery);
@@ -236,7 +241,7 @@ pub(crate) fn fitting(deliveries: &[Delivery], bytes_max: usize, bytes_of: impl 
 
 /// The most bytes that a delivery takes in a response.
 fn response_bytes(Delivery { record, last_error, .. }: &Delivery, topic: &str) -> usize {
-    /// Tags and lengths of one attribute, at most.
+    /// The most bytes that the protobuf tags and lengths of one attribute take.
     const ATTRIBUTE_OVERHEAD_BYTES: usize = 9;
     let overhead = DELIVERY_OVERHEAD_BYTES + ATTRIBUTE_OVERHEAD_BYTES * record.attributes.len();
     overhead + topic.len() + last_error.len() + content_bytes(record) + record.publisher.as_deref().map_or(0, str::len)

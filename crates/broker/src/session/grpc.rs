@@ -1,5 +1,5 @@
-//! What the gRPC front ends share: a call gets a [`Session`], is counted in the metrics and the access log, and its
-//! errors become statuses.
+//! The code that all gRPC front ends share. It gives a call its [`Session`], counts the call in the metrics and the
+//! access log, and converts its errors to statuses.
 
 mod cluster_id;
 mod service;
@@ -38,7 +38,8 @@ pub fn caller_limit_of<B>(broker: &Broker, request: &http::Request<B>) -> Caller
     }
 }
 
-/// The caller of a request whom this node doesn't know, in a closed cluster.
+/// A request's caller that this node doesn't know, in a closed cluster. Its key may be newer than this node's cluster
+/// map.
 #[derive(Clone)]
 pub struct UnknownCaller {
     broker: Arc<Broker>,

@@ -30,10 +30,11 @@ impl Session {
         stream::unfold(Some((responses, guard)), move |state| async move {
             let (mut responses, mut guard) = state?;
             loop {
-                // Costs nothing while the map stays the same.
+                // The check costs nothing while the cluster map stays the same.
                 if let Err(error) = guard.check() {
                     return Some((Err(error), None));
                 }
+
                 let meters = if reads { guard.session.stream_meters() } else { Meters::default() };
                 let delay = meters.delay(Resource::Out);
                 tokio::select! {

@@ -158,7 +158,7 @@ governed! {
     // The handlers charge the deliveries and the claims.
     PollSagaStepsRequest |it, needs| on_step(needs, &it.bus, &it.step);
     TakeSagaStepRequest |it, needs| on_token(needs, &it.bus, &it.token);
-    // A refused report would turn a success into a failed attempt.
+    // Quotas don't apply, because a refused report would turn a success into a failed attempt.
     ReportSagaStepRequest (EXEMPT) |it, needs| on_token(needs, &it.bus, &it.token);
     GetSagaRequest (READS) |it, needs| on_sagas(needs, &[P::TopicsRead], &it.bus);
     ListSagasRequest (READS) |it, needs| on_sagas(needs, &[P::TopicsRead], &it.bus);
@@ -244,7 +244,8 @@ governed! {
     ListRefusalsRequest |_it, needs| needs.cluster(P::AccessGet);
 }
 
-/// An export shows deleted messages, and pending transactions for any topic.
+/// An export needs permissions for the whole cluster, because it shows deleted messages, and pending transactions for
+/// any topic.
 fn export(needs: &mut Needs<'_>) {
     needs.cluster(P::ClusterGet);
     needs.cluster(P::TopicsRead);

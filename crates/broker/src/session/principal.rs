@@ -21,7 +21,7 @@ use crate::platform::limits::REQUEST_TIME_MAX;
 use crate::platform::metrics::calls::ACCESS_LOG;
 use crate::routing::router::Routing;
 
-/// Slows down guessing, as Kafka does.
+/// The delay before a wrong password is refused. It slows down guessing, as in Kafka.
 const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(100);
 
 /// The caller of one connection. It is anonymous, or named by its certificate, until it authenticates.
@@ -77,7 +77,7 @@ impl Principal {
         scram::Exchange::begin(hash, message, &self.broker.cluster.map.current())
     }
 
-    /// Identifies the caller by the last message of a SCRAM exchange, and returns the server's.
+    /// Identifies the caller by the client's last message of a SCRAM exchange, and returns the server's last message.
     ///
     /// # Errors
     /// `UNAUTHENTICATED` in every access mode if the proof is wrong: clients check that the server knows the password.
@@ -169,7 +169,7 @@ impl Principal {
     }
 }
 
-/// For front ends whose clients find the leaders themselves.
+/// Operations for front ends whose clients find the partitions' leaders themselves, as Kafka's clients do.
 impl Session {
     /// Returns this session with another deadline.
     #[must_use]
@@ -205,7 +205,7 @@ impl Session {
         self.cluster.is_up(node)
     }
 
-    /// The node that leads a group, and its term. `None` if no leader is known, or it is unreachable.
+    /// The node that leads a Raft group, and its term. `None` if no leader is known, or it is unreachable.
     #[must_use]
     pub fn known_leader(&self, group: GroupId) -> Option<(NodeId, u64)> {
         let leader = self.cluster.router.leader(group)?;

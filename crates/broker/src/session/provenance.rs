@@ -21,8 +21,8 @@ impl Session {
         self.caller.identity(&map).map(|identity| identity.to_string().into())
     }
 
-    /// Sets the caller as the publisher. Renames the attribute to `quorate.claimed_source_topic` if the caller may not
-    /// publish to that topic itself.
+    /// Sets the caller as the publisher. Renames the attribute `quorate.source_topic` to `quorate.claimed_source_topic`
+    /// if the caller may not publish to that topic itself.
     pub(crate) fn check_provenance(&self, record: &mut Record) {
         record.publisher = self.publisher();
         if self.is_forged(record) {

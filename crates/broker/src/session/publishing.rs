@@ -179,7 +179,8 @@ impl Session {
         Ok(results.into_iter().map(|result| result.unwrap_or_else(unanswered)).collect())
     }
 
-    /// Appends a few messages, in one log entry with those of other clients if some are in flight.
+    /// Appends a few messages. If other small publishes are in flight, these messages may share a log entry with those
+    /// of other clients. Unless they are bound to their partition (`is_placed`), they may then go to another partition.
     async fn append_small(
         &self,
         partition: &Partition,
@@ -346,7 +347,7 @@ mod tests {
         unreachable!("only the type is used")
     }
 
-    /// Each single call allocates and copies these futures. If one has grown, box the rare branch that you have added.
+    /// Every publish allocates and copies these futures. If one has grown, box the rare branch that you have added.
     #[test]
     fn the_futures_of_a_single_publish_stay_small() {
         let session = any::<&'static Session>;

@@ -56,6 +56,7 @@ impl Session {
                 "false where there is a filter",
             ));
         }
+
         let mut topic = self.cluster.topic(&request.topic).await?;
         self.check_audit(&topic.name)?;
         if let Some(last) = request.next_offsets.keys().next_back().filter(|last| **last >= topic.partition_count()) {
@@ -63,6 +64,7 @@ impl Session {
             self.cluster.partition(topic.id, *last).await?;
             topic = self.cluster.topic(&request.topic).await?;
         }
+
         let follows_all = starts.is_empty() && !request.stop_at_end;
         if starts.is_empty() {
             let start = if request.next_offsets.is_empty() { default_start } else { of_new_partition(default_start) };
@@ -87,7 +89,7 @@ impl Session {
             draining: self.cluster.draining.clone(),
         };
         let as_batches = request.as_batches;
-        let opening = Opening {
+        let opener = PartitionOpener {
             cluster: Arc::clone(&self.cluster),
             options,
             routing,
@@ -98,7 +100,7 @@ impl Session {
         let partitions = try_join_all(starts.keys().map(|index| self.cluster.partition(topic.id, *index))).await?;
         let partitions: Vec<(Partition, Start)> = partitions.into_iter().zip(starts.values().copied()).collect();
         let opened: Vec<(Offset, Reads)> = stream::iter(partitions)
-            .map(|(partition, start)| opening.open(partition, start, deadline))
+            .map(|(partition, start)| opener.open(partition, start, deadline))
             .buffered(PEER_CALLS_AT_ONCE)
             .try_collect()
             .await?;
@@ -108,7 +110,7 @@ impl Session {
         if !follows_all {
             return Ok(stream::iter(started).chain(stream::select_all(responses)).boxed());
         }
-        let later = opening.later_partitions(&topic, default_start);
+        let later = opener.later_partitions(&topic, default_start);
         let responses = stream::iter(responses).map(Ok).chain(later).try_flatten_unordered(None);
         Ok(stream::iter(started).chain(responses).boxed())
     }
@@ -120,8 +122,8 @@ fn of_new_partition(start: Start) -> Start {
     if let Start::Time(_) = start { start } else { Start::Earliest }
 }
 
-/// How the partitions of one call are read.
-struct Opening {
+/// The options of one `Read` call, with which each of its partitions is opened.
+struct PartitionOpener {
     cluster: Arc<Cluster>,
     options: FetchOptions,
     routing: Routing,
@@ -130,7 +132,7 @@ struct Opening {
     decoder: Decoder,
 }
 
-impl Opening {
+impl PartitionOpener {
     /// Returns the offset that `start` resolves to, and the responses from there.
     async fn open(&self, partition: Partition, start: Start, deadline: Deadline) -> Result<(Offset, Reads), ApiError> {
         let options = FetchOptions { start, ..self.options.clone() };
@@ -149,8 +151,8 @@ impl Opening {
         let start = of_new_partition(start);
         let id = topic.id;
         let mut known = topic.partition_count();
-        let opening = Arc::new(self);
-        WatchStream::new(opening.cluster.map.watch())
+        let opener = Arc::new(self);
+        WatchStream::new(opener.cluster.map.watch())
             .flat_map(move |map| {
                 let topic = map.topic_by_id(id).cloned();
                 let new = topic.iter().flat_map(|topic| {
@@ -162,16 +164,17 @@ impl Opening {
                 stream::iter(new)
             })
             .then(move |partition| {
-                let opening = Arc::clone(&opening);
+                let opener = Arc::clone(&opener);
                 async move {
-                    let opened = opening.open(partition?, start, Deadline::after(REQUEST_TIME_MAX)).await;
+                    let opened = opener.open(partition?, start, Deadline::after(REQUEST_TIME_MAX)).await;
                     opened.map(|(_, responses)| responses)
                 }
             })
     }
 }
 
-/// Sends batches of version 1, which every version of the SDK reads.
+/// Sends whole batches, in version 1 of the native format, which every release of the SDK reads. Kafka's batches are
+/// converted to it.
 fn as_batches(partition: PartitionId, fetch: Fetch, decoder: Decoder) -> Reads {
     let Fetch { start, content, .. } = fetch;
     let responses = move |fetched| match fetched {
@@ -187,7 +190,7 @@ fn as_batches(partition: PartitionId, fetch: Fetch, decoder: Decoder) -> Reads {
     content.map_ok(responses).try_flatten().boxed()
 }
 
-/// Converts a Kafka batch. Omits the resulting batches that end before `start`.
+/// Converts a Kafka batch to native batches. Omits the resulting batches that end before `start`.
 fn converted(partition: PartitionId, stored: StoredBatch, start: Offset, decoder: Decoder) -> Reads {
     let responses = async move {
         let (mut parts, memory) = decoder.native_batches(stored, partition).await?;

@@ -64,6 +64,7 @@ impl Session {
         let start = subscriptions::convert::start(start)?;
         let topic = self.named_topic(&subscription.topic, "topic").await?;
         subscriptions::convert::check_level(&subscription, &self.cluster.map.current())?;
+
         let mut controls = controls::change_of(&subscription, |_| true)?;
         controls.paused = subscription.paused.then_some(true);
         let controls = self.checked_controls(name.as_str(), Some(topic.id), controls).await?;
@@ -71,6 +72,7 @@ impl Session {
         settings.retain(|_, value| value.is_some());
         settings.extend(self.default_start(topic.id).into_iter().filter(|_| !has_start));
         let route = self.route(subscription.route).await?;
+
         let mut new = NewSubscription {
             time_ms: self.cluster.env.wall_clock_ms(),
             request_id,
@@ -90,6 +92,7 @@ impl Session {
         };
         new.check()?;
         new.start = self.starts(&topic, start, deadline).await?;
+
         let command = match route {
             Some(route) => SubscriptionCommand::Route(RouteCommand::Create { subscription: new, route }),
             None => SubscriptionCommand::Create(new),
@@ -98,6 +101,7 @@ impl Session {
         let MetaReply::SubscriptionCreated { subscription, .. } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
+
         let shown = self.shown_subscription(&subscription, deadline).await?;
         self.take_unhandled(&subscription, deadline).await;
         Ok(v1::CreateSubscriptionResponse { subscription: Some(shown) })
@@ -173,11 +177,13 @@ impl Session {
         ];
         let meant = mask::meant(update_mask.as_ref(), &fields)?;
         let is_meant = |field| meant.contains(field);
+
         let name = SubscriptionName::parse(&given.name)?;
         let etag = convert::etag(&given.etag, "subscription.etag")?;
         subscriptions::convert::check_level(&given, &self.cluster.map.current())?;
         let controls = self.checked_controls(name.as_str(), None, controls::change_of(&given, is_meant)?).await?;
         let mut settings = self.checked_settings(&given, &is_meant).await?;
+
         let ack_deadline =
             is_meant("ack_deadline").then(|| subscriptions::convert::ack_deadline_ms(given.ack_deadline));
         let has_retry = given.retry_policy.is_some();
@@ -191,6 +197,7 @@ impl Session {
             false => None,
         };
         let route = if is_meant("route") { self.route(given.route).await? } else { None };
+
         let change = SubscriptionChange {
             request_id,
             name,
@@ -206,6 +213,7 @@ impl Session {
             None if is_meant("route") => return Err(ApiError::missing("route")),
             None => SubscriptionCommand::Update(change),
         };
+
         let command = command.with_settings(controls, settings);
         let MetaReply::SubscriptionUpdated { subscription } = self.change_as_owner(&command, adopt, deadline).await?
         else {

@@ -33,6 +33,7 @@ pub(crate) fn subscription(info: &SubscriptionInfo, map: &ClusterMap) -> Option<
     let setting = |setting| map.setting(info.id, setting);
     let max_backlog_age = setting(Setting::MaxBacklogAgeMs).and_then(wire_duration);
     let skip_unhealthy = setting(Setting::SkipUnhealthy).map(|_| v1::SkipUnhealthy { max_backlog_age });
+
     Some(v1::Subscription {
         max_deliveries_per_second: setting(Setting::MaxDeliveriesPerSecond)
             .and_then(|it| it.try_into().ok())
@@ -141,14 +142,15 @@ pub fn filter(text: String) -> Result<String, ApiError> {
     Ok(text)
 }
 
-/// Refuses `exists`, `all` and `publisher_id` until all nodes know them. An older leader would stop delivering.
+/// Refuses expressions that use `exists`, `all` or `publisher_id` until all nodes know those. A leader of an older
+/// release would stop delivering.
 pub(crate) fn check_level(subscription: &v1::Subscription, map: &ClusterMap) -> Result<(), ApiError> {
     if map.writable_level() >= LOOPS_LEVEL {
         return Ok(());
     }
     let route = subscription.route.iter();
     let templates = route.flat_map(|route| route.set_attributes.values().chain([&route.ordering_key, &route.data]));
-    // A route with more attributes is refused later.
+    // A route with more attributes is refused later, so the rest needn't be compiled.
     let mut templates = templates.take(ATTRIBUTES_MAX + 2);
     if Filter::compile(&subscription.filter).is_ok_and(|filter| filter.level() >= LOOPS_LEVEL)
         || templates.any(|text| Template::compile(text).is_ok_and(|template| template.level() >= LOOPS_LEVEL))
@@ -261,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn loops_are_refused_until_all_nodes_know_them() {
+    fn expressions_with_exists_are_refused_until_all_nodes_know_them() {
         let check = |filter: &str, data: &str| {
             let route = Some(v1::Route { data: data.to_owned(), ..Default::default() });
             let subscription = v1::Subscription { filter: filter.to_owned(), route, ..Default::default() };

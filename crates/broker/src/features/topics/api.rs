@@ -53,7 +53,7 @@ impl Session {
             return None;
         }
         if self.cluster.metadata_quorum().missing().is_some() {
-            // Nobody can register.
+            // The metadata's Raft group has no quorum, so no node can register, and waiting is pointless.
             return Some(REPLICATION_FACTOR_DEFAULT);
         }
         let mut map = self.cluster.map.watch();
@@ -79,7 +79,8 @@ impl Session {
     /// The retention of a topic that sets none.
     #[must_use]
     pub fn default_retention(&self, is_keyed: bool) -> Retention {
-        // An event stream that loses its first events replays to the wrong state.
+        // A keyed topic keeps everything, because an event stream that has lost its first events would replay to a
+        // wrong state.
         if is_keyed { Retention::UNLIMITED } else { self.broker.default_retention }
     }
 
@@ -230,6 +231,7 @@ impl Session {
                 return Err(ApiError::invalid(Reason::InvalidArgument, "topic.partitioner", &asked, &expected));
             }
         }
+
         // Queue and compaction settings are changed relative to the present ones.
         let map = self.cluster.fresh_map(deadline).await;
         let present = map.topic(&topic.name).map(|it| map.topic_settings(it)).unwrap_or_default();
@@ -237,10 +239,12 @@ impl Session {
         let name = TopicName::parse(&topic.name)?;
         let etag = convert::etag(&topic.etag, "topic.etag")?;
         let window_ms = change.deduplication_window_ms;
-        // A client may send back the topic that it has read, also while the cluster is being upgraded.
+        // Below this feature level, the default window isn't stored. A client may send back the topic that it has read,
+        // and that must also work while the cluster is being upgraded.
         if window_ms == Some(DEDUPLICATION_MS) && map.writable_level() < DEDUPLICATION_WINDOW_LEVEL {
             change.deduplication_window_ms = None;
         }
+
         self.check_settings_level(change.kafka.as_ref()).await?;
         self.check_compaction_of_tier(&name, change.kafka.as_ref())?;
         if let Some(kafka) =
@@ -249,11 +253,13 @@ impl Session {
             let kept = map.topic(&topic.name).map_or(Retention::UNLIMITED, |it| it.retention);
             self.check_local_retention(kafka, change.retention.unwrap_or(kept)).await?;
         }
+
         let (change, options) = change.into_stored(name);
         let command = TopicCommand::Update(TopicChange { request_id, etag, ..change }).with_options(options);
         let MetaReply::TopicUpdated { topic } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
+
         // The reply may be ahead of this node's map.
         let map = self.cluster.map.reaching(topic.etag, deadline.within(MAP_CATCH_UP)).await;
         let map = map.unwrap_or_else(|| self.cluster.map.current());
@@ -281,7 +287,8 @@ impl Session {
         let MetaReply::TopicDeleted { .. } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
-        // A node with an older map would acknowledge later publishes to the deleted topic.
+        // Wait until all nodes know of the deletion, because a node with an older cluster map would acknowledge later
+        // publishes to the topic.
         self.cluster.wait_for_all_maps(deadline).await;
         Ok(deleted)
     }

@@ -1,4 +1,5 @@
-//! Converts the settings of topics.
+//! Converts the settings of topics from and to `quorate.v1`. Compaction and local retention are stored as Kafka
+//! settings, so that both APIs show the same values.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,6 +37,7 @@ pub(crate) fn to_wire(state: &TopicState, settings: TopicSettings, map: &Cluster
         kafka,
         cleanup: Cleanup { acknowledged_ms, is_queue, compacts, unhandled },
     } = settings;
+
     v1::Topic {
         name: state.name.to_string(),
         topic_id: state.id.get(),
@@ -152,7 +154,8 @@ fn acknowledged_ms(topic: &v1::Topic) -> Result<Option<u64>, ApiError> {
     topic.acknowledged_retention.map(|age| duration_ms(age, "topic.acknowledged_retention", 0..=LONG_MS)).transpose()
 }
 
-/// A topic's Kafka settings with other settings of compaction. `is_limited`: the topic has retention limits.
+/// Returns a topic's Kafka settings after a change of its `compaction`, where `None` ends compaction. `is_limited` says
+/// whether the topic has retention limits.
 pub(crate) fn with_compaction(
     present: &KafkaSettings,
     compaction: Option<v1::Compaction>,
@@ -167,7 +170,8 @@ pub(crate) fn with_compaction(
         kafka.0.insert(CLEANUP_POLICY.to_owned(), if is_limited { "compact,delete" } else { "compact" }.to_owned());
     }
     if !present.is_compacted() {
-        // With Kafka's default, a small table would collect 1 GiB of updates, and native clients can't change it.
+        // With Kafka's default segment size, a small topic would collect 1 GiB of updates before its first compaction,
+        // and the native API has no field for that size.
         kafka.0.entry(SEGMENT_BYTES.to_owned()).or_insert_with(|| LOG_SEGMENT_BYTES.to_string());
     }
     let shown = wire_compaction(present, false).unwrap_or_default();
@@ -190,7 +194,7 @@ fn wire_local_retention(kafka: &KafkaSettings, is_keyed: bool) -> Option<v1::Loc
     Some(v1::LocalRetention { age: limits.age_ms.and_then(wire_duration), bytes: limits.bytes })
 }
 
-/// A topic's Kafka settings with another local retention, or without any.
+/// Returns a topic's Kafka settings after a change of its local retention, where `None` removes it.
 pub(crate) fn with_local_retention(
     mut kafka: KafkaSettings,
     limits: Option<v1::LocalRetention>,

@@ -1,6 +1,7 @@
-//! Administration of topics for a front end whose requests name many topics, and may ask for validation only. Each
-//! operation counts as a request of its own. Front ends with their own resource model also prepare and change topics
-//! here.
+//! Administration of topics for the front ends of other protocols.
+//!
+//! A Kafka request can name many topics, and may ask for validation only. Here each topic counts as a request of its
+//! own. Front ends with their own resource model, such as Google's Pub/Sub API, also prepare and change topics here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -145,7 +146,7 @@ impl Session {
         Ok(())
     }
 
-    /// Refuses to compact a topic that keeps its local retention.
+    /// Refuses a change that would make a topic compacted while it still has a local retention.
     pub(super) fn check_compaction_of_tier(
         &self,
         topic: &TopicName,
@@ -188,8 +189,9 @@ impl Session {
         if map.writable_level() < TIER_LEVEL { Err(ApiError::not_yet_supported(TIER_LEVEL, &map)) } else { Ok(()) }
     }
 
-    /// Whether a command that sets `cleanup.policy=compact` also starts compaction. A topic that has had the policy
-    /// before was promised to keep every record, and so was a caller who may not remove messages.
+    /// Whether a command that sets `cleanup.policy=compact` also starts compaction. Earlier releases stored that policy
+    /// without removing anything. So compaction doesn't start for a topic that already had the policy, nor for a caller
+    /// who lacks the permission to remove messages.
     async fn starts_compaction(&self, command: &TopicCommand) -> bool {
         if matches!(command, TopicCommand::Create(_)) {
             return self.cluster.fresh_map(self.deadline).await.writable_level() >= CLEANUP_LEVEL;
@@ -200,7 +202,8 @@ impl Session {
             && self.may(Permission::TopicsErase, name.as_str())
     }
 
-    /// Admits a request that reads the metadata. `is_about_cluster`: it shows more than [`Session::may`] can filter.
+    /// Admits a request that reads the metadata. Set `is_about_cluster` if the response shows the cluster itself, and
+    /// not only resources that [`Session::may`] can filter. The caller then needs `cluster.get`.
     pub fn admit_description(&self, is_about_cluster: bool) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             self.require(&|needs| {
@@ -261,7 +264,7 @@ impl Session {
         })
     }
 
-    /// Changes a topic without its document.
+    /// Changes a topic, and leaves its document in the catalog as it is.
     pub fn change_topic(&self, change: TopicChange) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             let map = self.metadata();

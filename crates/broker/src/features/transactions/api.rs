@@ -1,4 +1,7 @@
-//! `TransactionService`: atomic changes across partitions. The outbox delivers the committed messages to their topics.
+//! `TransactionService`: atomic changes across partitions.
+//!
+//! A transaction is committed with one command in one partition, its primary partition. Messages for other partitions
+//! are stored in that partition's outbox, from which they are sent to their topics.
 
 mod batch;
 mod half_messages;
@@ -55,8 +58,10 @@ impl Session {
             let expected = "none together with `hold`: discarding the half message would lose the deliveries";
             return Err(ApiError::invalid(Reason::InvalidArgument, "ack_ids", &request.ack_ids.len(), expected));
         }
+
         let sizes = request.messages.iter().map(|message| (message.topic.as_str(), message.encoded_len()));
         self.broker.access.publishing(&self.caller, sizes)?.charge();
+
         let named = match request.transaction_id.as_str() {
             "" => None,
             id if request.ack_ids.is_empty() => Some(transaction_key(id)),
@@ -64,13 +69,16 @@ impl Session {
             // same id from the same input message.
             id => Some(transaction_key(&format!("{}\0{id}", request.subscription))),
         };
-        // The SDK computes the partitions from the plain id, too.
+        // The id also chooses the partitions of messages without a key. The SDK computes the same choice, so it uses
+        // the id without the caller.
         let placement = named.unwrap_or_else(|| fastrand::u128(..));
-        // The consumers of one subscription share their ids: any of them may get the same delivery.
+        // For deduplication, the id is scoped by its caller, unless the transaction acknowledges deliveries: any
+        // consumer of the subscription may get the same delivery, so they must share their ids.
         let is_own = named.is_some() && request.ack_ids.is_empty();
         let named = if is_own { Some(transaction_key(&self.scoped_id(&request.transaction_id))) } else { named };
         let id = named.unwrap_or(placement);
-        let (home, acknowledged) = self.acknowledged(&request.subscription, &request.ack_ids).await?.unzip();
+
+        let (primary, acknowledged) = self.acknowledged(&request.subscription, &request.ack_ids).await?.unzip();
         let now_ms = self.cluster.env.wall_clock_ms();
         let messages = request.messages.into_iter().map(|message| {
             let mut new = New::from_wire(message, now_ms)?;
@@ -80,18 +88,19 @@ impl Session {
         let acks = request.ack_ids.len();
         let TopicBatches { batches, positions } =
             validated_batches(&self.cluster, placement, "messages", messages, acks, request.refuse_long_delays).await?;
+
         // A retry gets the same primary partition, which deduplicates it.
-        let home = match (home, batches.first()) {
-            (Some(home), _) => home,
+        let primary = match (primary, batches.first()) {
+            (Some(primary), _) => primary,
             (None, Some((first, _))) => self.cluster.partition(first.topic, first.index).await?,
             (None, None) => return Err(ApiError::missing("messages")),
         };
         if let Some(hold) = request.hold {
             let held = self.half_message(hold, request.transaction_id, batches).await?;
-            return self.hold(&home, id, held, deadline).await;
+            return self.hold(&primary, id, held, deadline).await;
         }
         let request = commit::Request::Commit { id: named, acknowledged, batches };
-        let response = self.commit(&home, request, Routing::Forward, deadline).await?;
+        let response = self.commit(&primary, request, Routing::Forward, deadline).await?;
 
         let mut published = vec![v1::Published::default(); count];
         for (batch, (partition, positions)) in response.places.iter().zip(positions) {
@@ -109,8 +118,8 @@ impl Session {
         Ok(v1::CommitTransactionResponse { published, pending, handle: String::new(), duplicate: response.repeated })
     }
 
-    /// Prefixes an id with its caller, so that no other caller's request counts as a repeat. A caller's name contains
-    /// a colon, and a subscription's doesn't.
+    /// Prefixes an id with its caller, so that no other caller's request counts as a repeat. The result can't collide
+    /// with an id that is prefixed with a subscription, because only a caller's name contains a colon.
     pub(crate) fn scoped_id(&self, id: &str) -> String {
         let map = self.cluster.map.current();
         let caller = self.caller.identity(&map).filter(|_| map.writable_level() >= OWNERS_LEVEL);
@@ -150,8 +159,8 @@ impl Session {
         }
         positions.sort();
         positions.dedup();
-        let home = self.cluster.partition(partition.topic, partition.index).await?;
-        Ok(Some((home, Acknowledged { subscription: subscription.id, generation, positions })))
+        let primary = self.cluster.partition(partition.topic, partition.index).await?;
+        Ok(Some((primary, Acknowledged { subscription: subscription.id, generation, positions })))
     }
 }
 

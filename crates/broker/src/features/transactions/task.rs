@@ -1,4 +1,5 @@
-//! Publishes checks for overdue half messages, and discards expired ones, in the partitions that this node leads.
+//! Publishes checks for overdue half messages, and discards expired half messages, in the partitions that this node
+//! leads. A check is a message in the half message's check topic, which asks a client for the decision.
 //!
 //! Checks aren't replicated: a new leader checks again at once, and a duplicate check is harmless.
 
@@ -28,9 +29,10 @@ use crate::session::broker::Broker;
 /// How often half messages are scanned.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Checks and expiries in flight on one node.
+/// The most checks and expiries that one node has in flight.
 const AT_ONCE: usize = 256;
 
+/// Identifies a half message: the Raft group of its primary partition, and its id.
 type Key = (GroupId, u128);
 
 /// This leader's attempts for one half message.
@@ -38,8 +40,8 @@ type Key = (GroupId, u128);
 struct Attempts {
     /// The half message's age when its last check was published.
     checked_at_ms: Option<u64>,
-    /// When the last attempt began. The longest wait goes first, so that a check topic that is down can't starve
-    /// others.
+    /// When the last attempt began. The half message that has waited longest goes first, so that the checks for a topic
+    /// that is down can't starve the other half messages.
     began_ms: u64,
     in_flight: bool,
 }
@@ -51,7 +53,7 @@ struct Overdue {
     id: u128,
     held: HalfMessage,
     age_ms: u64,
-    /// `None`: the half message has expired.
+    /// The check to publish. `None` if the half message has expired, and is to be discarded.
     check: Option<CheckBack>,
 }
 
@@ -75,8 +77,8 @@ pub(crate) async fn run(broker: Arc<Broker>) {
     }
 }
 
-/// Finds at most `most` overdue half messages and marks them as in flight. Forgets those that were decided or are led
-/// elsewhere.
+/// Finds at most `most` overdue half messages, and marks them as in flight. Also drops the attempts of half messages
+/// that were decided, or whose partition this node no longer leads.
 fn take_overdue(broker: &Broker, attempts: &mut BTreeMap<Key, Attempts>, most: usize) -> Vec<Overdue> {
     let now_ms = broker.cluster.env.wall_clock_ms();
     // A wrong clock must not discard anything.

@@ -33,7 +33,8 @@ pub(super) struct PartitionLocks {
 pub(super) struct Submission {
     pub(super) partition: Partition,
     pub(super) batch: Checked<RecordBatch>,
-    /// As in [`Append::of_client`]. Without one, a batch with a producer stamp can't be merged.
+    /// The producer's scope, as in [`Append::of_client`]. Without a scope, a batch with a producer stamp can't be
+    /// merged.
     pub(super) scope: Option<u64>,
     pub(super) arrived: Instant,
     pub(super) lock: Arc<Mutex<()>>,
@@ -57,8 +58,9 @@ impl PartitionLocks {
 impl Submission {
     /// Appends the batch. The first poll fixes its place among the stream's batches for the partition.
     ///
-    /// A batch is merged with those of other clients only if the stream has no other in flight to that partition. It
-    /// keeps the lock until its result, because it may have to be submitted again.
+    /// A small batch is merged with the batches of other clients only if the stream has no other batch in flight to
+    /// that partition. A merged batch keeps the lock until it has its result, because a refused merge must be submitted
+    /// again before any later batch.
     pub(super) async fn append(self, cluster: Arc<Cluster>, routing: Routing) -> Result<Appended, ApiError> {
         let Self { partition, batch, scope, arrived, lock } = self;
         let deadline = Deadline::after(REQUEST_TIME_MAX);
@@ -68,6 +70,7 @@ impl Submission {
             && bytes <= SMALL_PUBLISH_BYTES
             && count as usize <= SMALL_PUBLISH_MESSAGES
             && (producer.is_none() || scope.is_some());
+
         let locked = lock.lock().await;
         let key = MergeKey { topic: partition.id.topic, partition: Some(partition.id.index), routing };
         let alone = may_merge.then(|| cluster.append_alone(key));
@@ -81,6 +84,7 @@ impl Submission {
                 Merged::Refused(_) => {}
             }
         }
+
         let append = Append::of_client(&partition, &batch, scope, cluster.env.wall_clock_ms(), arrived);
         drop(batch);
         let mut appending = pin!(cluster.append(&partition, append, routing, OnElection::Fail, deadline));

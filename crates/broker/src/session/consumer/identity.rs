@@ -33,7 +33,7 @@ impl Session {
     pub fn consumer_name_from(&self, client_id: &str) -> String {
         let mut name = client_id[..client_id.floor_char_boundary(CONSUMER_NAME_BYTES_MAX)].to_owned();
         name.retain(|letter| !letter.is_control());
-        // Each request of an HTTP client may have a connection of its own.
+        // An HTTP client isn't named by its connection, because each of its requests may use another one.
         let connection = self.connection.as_ref().filter(|_| name.is_empty() && self.origin.http.is_none());
         connection.map_or(name, |it| format!("connection-{}", it.number()))
     }

@@ -1,4 +1,5 @@
-//! Reports the partitions of a consumer that stay without a leader. Its client couldn't tell them from idle ones.
+//! Reports the partitions of a consumer that stay without a leader. Otherwise the client couldn't tell them from
+//! partitions without new messages.
 //!
 //! The check polls, because an attachment notices nothing when its leader loses the quorum.
 
@@ -20,7 +21,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Tracks for how long each partition of a consumer has had no leader.
 pub(super) struct LeaderWatch {
     period: Interval,
-    /// Whether the client handles the end of a single partition. Any other would never get that partition again.
+    /// Whether the client can handle the end of a single partition. A client that can't would never attach to that
+    /// partition again, so its stream fails only as a whole.
     ends_partitions: bool,
     /// When each partition that lacks a leader was first seen without one.
     since: BTreeMap<PartitionId, Instant>,
@@ -41,7 +43,7 @@ impl LeaderWatch {
     /// Ends the attachments of partitions that have had no leader for [`LEADER_WAIT`], if the client handles that.
     ///
     /// # Errors
-    /// `NO_LEADER` if it doesn't, and all partitions have had no leader for that long.
+    /// `NO_LEADER` if the client doesn't handle that, and all its partitions have had no leader for that long.
     pub(super) fn check(
         &mut self,
         cluster: &Cluster,

@@ -73,7 +73,8 @@ fn check(request: &Request<Body>, own: Option<ClusterId>) -> Result<(), ApiError
             Err(ApiError::new(Reason::ClusterMismatch, text))
         }
         None if request.uri().path().starts_with("/grpc.health.") => Ok(()),
-        // The request would wait for a cluster, which may turn out to be another one.
+        // The request would otherwise wait until this node has joined a cluster, which may not be the one that the
+        // client means.
         None => Err(ApiError::new(Reason::NoLeader, "this node doesn't know the id of its cluster yet")),
     }
 }

@@ -1,4 +1,5 @@
-//! Names the node's limit on timeouts in the errors that it causes.
+//! A node limits every request's timeout. This adds a note about that limit to the errors that it causes, because the
+//! client may have asked for a longer timeout.
 
 use std::time::Duration;
 

@@ -27,7 +27,7 @@ pub(super) struct Search {
     fetch: Fetch,
     filter: Arc<Filter>,
     decoder: Decoder,
-    /// The memory of the batch that `found` is from.
+    /// The reservation of memory for the decoded batch from which the responses in `found` were made.
     memory: Option<OwnedSemaphorePermit>,
     /// Responses that haven't been sent yet.
     found: VecDeque<v1::ReadResponse>,
@@ -61,6 +61,7 @@ impl Search {
             if let Some(found) = self.found.pop_front() {
                 return Ok(Some(found));
             }
+
             self.memory = None;
             let fetched = tokio::select! {
                 biased;
@@ -70,11 +71,13 @@ impl Search {
                 }
                 fetched = self.fetch.content.try_next() => fetched?,
             };
+
             match fetched {
                 None => return Ok(None),
                 Some(Fetched::End(end)) => return Ok(Some(end_of(partition, end))),
                 Some(Fetched::Deleted(range, compacted, aborted)) => {
-                    // A reader that keeps an end of its own must extend it, once for each compaction.
+                    // A reader that stops at an end offset of its own must move that end after a compaction, because
+                    // the newer value of a removed record may lie beyond it. So each compaction is reported once.
                     if compacted > self.compacted {
                         let before = LookedThrough { partition, next_offset: range.start.get() };
                         self.found.extend([

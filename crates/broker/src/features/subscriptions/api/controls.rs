@@ -1,4 +1,5 @@
-//! Pauses and resumes subscriptions, and checks changes of their controls and numbered settings.
+//! Pauses and resumes subscriptions. Also checks changes of a subscription's controls (its pause, circuit breaker and
+//! push destination), and of its numbered [`Setting`]s.
 
 use quorate_model::access::Permission;
 use quorate_model::controls::ControlsChange;
@@ -34,7 +35,7 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::PauseSubscriptionResponse, ApiError> {
         let subscription = self.set_paused(&name, request_id, true, deadline).await?;
-        // A leader with an older map would go on delivering.
+        // Wait until all nodes know of the pause, because a leader with an older cluster map would go on delivering.
         self.cluster.wait_for_all_maps(deadline).await;
         Ok(v1::PauseSubscriptionResponse { subscription: Some(subscription) })
     }
@@ -94,7 +95,7 @@ impl Session {
         }
         change.applied_to(&Default::default()).check(false).map_err(MetaRejected::from)?;
         if let Some(Some(push)) = &change.push {
-            // The URL receives the messages, so setting it is consuming them.
+            // The URL will receive the messages, so setting it needs the permissions of a consumer.
             self.require(&|needs| {
                 needs.on(Permission::SubscriptionsConsume, name);
                 if new_topic.is_none() {
@@ -121,6 +122,7 @@ impl Session {
             let limit = u64::from(given.max_deliveries_per_second);
             change.insert(Setting::MaxDeliveriesPerSecond, (limit > 0).then_some(limit));
         }
+
         if let Some(route) = given.route.as_ref().filter(|_| is_meant("route")) {
             let skip = route.skip_unhealthy;
             let strategy = route.strategy();
@@ -137,6 +139,7 @@ impl Session {
             change.insert(Setting::MaxBacklogAgeMs, skip.and_then(|it| it.max_backlog_age).map(age).transpose()?);
             change.insert(Setting::SkipUnhealthy, skip.map(|_| 1));
         }
+
         if self.cluster.map.current().writable_level() < SETTINGS_LEVEL {
             if change.values().all(Option::is_none) {
                 return Ok(SettingsChange::new());
@@ -178,8 +181,9 @@ pub(super) fn change_of(
 impl Session {
     /// The settings that go with an update of a subscription's retry policy; `policy` is `None` if it is removed.
     ///
-    /// Released buses store their tasks' policy in the subscriptions of steps, and a client may send it back with other
-    /// settings. So a policy applies to a step's attempts only if it changes, or `is_alone` in the update.
+    /// The subscription of a saga's step can have a retry policy that nobody meant for the step's attempts: earlier SDK
+    /// releases store the policy of their bus's tasks there, and a client may send it back with other settings. So a
+    /// policy begins to apply to the attempts only if the update changes it, or if it `is_alone` in the update.
     pub(super) async fn step_retries(
         &self,
         name: &SubscriptionName,

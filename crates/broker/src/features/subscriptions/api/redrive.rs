@@ -1,5 +1,5 @@
-//! `RedriveDeadLetters`: reads a subscription's dead letters, has their messages delivered again, and marks the letters
-//! (ADR 0064).
+//! `RedriveDeadLetters`: reads a subscription's dead letters, has their original messages delivered again, and marks
+//! the dead letters as redriven (ADR 0064).
 
 mod marks;
 mod token;
@@ -33,7 +33,7 @@ use crate::routing::router::Routing;
 use crate::session::Session;
 use crate::session::operations::unary_operations;
 
-/// One call.
+/// The state of one call of `RedriveDeadLetters`.
 struct RedriveCall<'a> {
     session: &'a Session,
     subscription: Arc<SubscriptionInfo>,
@@ -43,9 +43,9 @@ struct RedriveCall<'a> {
     filter: Option<Filter>,
     /// How many more dead letters the call may take.
     remaining: usize,
-    /// How many messages of the dead-letter topic it has read.
+    /// How many messages of the dead-letter topic the call has read.
     scanned: usize,
-    /// Whether it has seen a dead letter of the subscription, redriven or not.
+    /// Whether the call has seen a dead letter of the subscription, redriven or not.
     has_seen_letter: bool,
     /// When to stop reading, so that the rest of the work ends in time.
     read_until: Deadline,
@@ -54,10 +54,10 @@ struct RedriveCall<'a> {
 }
 
 /// A dead letter that is to be redriven.
-struct Found {
-    /// Its position in the dead-letter topic.
+struct FoundLetter {
+    /// The dead letter's position in the dead-letter topic.
     position: Position,
-    /// The partition of its message.
+    /// The index of the partition that holds the original message.
     source: u32,
     letter: Letter,
 }
@@ -85,6 +85,7 @@ impl Session {
         }
         let filter = Filter::optional(&filter)?;
         let cursor = Cursor::parse(&page_token)?;
+
         let map = self.cluster.known_map(deadline).await?;
         if map.writable_level() < CONTROLS_LEVEL {
             return Err(ApiError::not_yet_supported(CONTROLS_LEVEL, &map));
@@ -99,6 +100,7 @@ impl Session {
         self.require(&|needs| needs.on(Permission::TopicsRead, letters.name.as_str())).await?;
         self.cluster.check_open(topic.id).await?;
         self.cluster.check_open(letters.id).await?;
+
         let mut call = RedriveCall {
             session: self,
             subscription,
@@ -112,6 +114,7 @@ impl Session {
             deadline,
             response: v1::RedriveDeadLettersResponse::default(),
         };
+
         let next = if message_id.is_empty() {
             call.all(letters, cursor).await?
         } else {
@@ -195,11 +198,12 @@ impl RedriveCall<'_> {
             outcome.redriven.extend(redriven);
             outcome.unavailable.extend(unavailable);
         }
-        // Marks only now: after a failure, the next call finds the letters again, and the partitions recognise them.
+        // The letters are marked only after their redrive. If the call fails in between, the next call finds them
+        // again, and the source partitions recognise the letters that they have already redriven.
         let redriven = found.iter().filter(|it| outcome.redriven.contains(&it.letter.id));
         self.marks.add(partition, redriven.map(|it| it.position).collect(), deadline).await?;
         let is_done =
-            |it: &&Found| outcome.redriven.contains(&it.letter.id) || outcome.unavailable.contains(&it.letter.id);
+            |it: &&FoundLetter| outcome.redriven.contains(&it.letter.id) || outcome.unavailable.contains(&it.letter.id);
         let unavailable = found.iter().take_while(is_done).filter(|it| outcome.unavailable.contains(&it.letter.id));
         self.response.unavailable += u32::try_from(unavailable.count()).unwrap_or(u32::MAX);
         self.response.redriven += u32::try_from(outcome.redriven.len()).unwrap_or(u32::MAX);
@@ -214,9 +218,10 @@ impl RedriveCall<'_> {
         partition: &Partition,
         Fetch { start, mut content, .. }: Fetch,
         end: Offset,
-    ) -> Result<(Vec<Found>, Option<Offset>), ApiError> {
+    ) -> Result<(Vec<FoundLetter>, Option<Offset>), ApiError> {
         let marked = self.marks.load(partition, self.deadline).await?;
         let decoder = self.session.cluster.reads.decoder();
+
         let mut found = Vec::new();
         while let Some(fetched) = content.try_next().await? {
             let Fetched::Batch(stored) = fetched else { continue };
@@ -231,6 +236,7 @@ impl RedriveCall<'_> {
                 }
                 self.scanned += 1;
                 tokio::task::consume_budget().await;
+
                 let Some(letter) = self.letter(partition, offset, &record) else { continue };
                 self.has_seen_letter = true;
                 if marked.is_settled(letter.position) {
@@ -249,7 +255,7 @@ impl RedriveCall<'_> {
     }
 
     /// Reads the origin of a dead letter; `None` if the message isn't one of this subscription.
-    fn letter(&self, partition: &Partition, offset: Offset, record: &Record) -> Option<Found> {
+    fn letter(&self, partition: &Partition, offset: Offset, record: &Record) -> Option<FoundLetter> {
         let attribute = |name: &str| record.attributes.iter().find(|(key, _)| key == name).map(|(_, it)| it.as_str());
         let lane = Lane::of(record).unwrap_or(Lane::LOG);
         if record.source_topic()? != self.topic.name.as_str()
@@ -264,14 +270,16 @@ impl RedriveCall<'_> {
             content: Letter::content_of(record),
         };
         let source = attribute("quorate.source_partition")?.parse().ok()?;
-        Some(Found { position: Position { lane, place: LanePosition::at(offset) }, source, letter })
+        Some(FoundLetter { position: Position { lane, place: LanePosition::at(offset) }, source, letter })
     }
 
-    /// Passes dead letters to the leader of their messages' partition.
+    /// Asks the leader of the partition with the index `source` to deliver the original messages of these dead letters
+    /// again.
     async fn redrive_in(&self, source: u32, letters: &[Letter]) -> Result<Redriven, ApiError> {
         let Ok(partition) = &Partition::of(&self.topic, source) else {
             return Ok(Redriven { unavailable: letters.iter().map(|it| it.id).collect(), ..Redriven::default() });
         };
+
         let session = self.session;
         let subscription = &*self.subscription;
         let deadline = self.deadline;

@@ -31,13 +31,14 @@ impl Session {
     ) -> Result<v1::SeekSubscriptionResponse, ApiError> {
         let v1::SeekSubscriptionRequest { name, position, partitions, request_id, snapshot } = request;
         let name = SubscriptionName::parse(&name)?;
-        let request = number(&request_id)?;
+        let request = request_number(&request_id)?;
         // Catches up with the map, to include partitions that were just added.
         self.cluster.known_map(deadline).await?;
         let info = self.cluster.subscription(name.as_str()).await?;
         self.cluster.check_open(info.topic).await?;
         let all = self.partitions_of(&info).await?;
         let subscription = info.id;
+
         let commands: Vec<(Partition, PartitionCommand)> = if snapshot.is_empty() {
             let whole = position.map(|position| convert::start(position, "position")).transpose()?;
             let targets = targets(all, whole, partitions, "position")?;
@@ -57,12 +58,13 @@ impl Session {
                 &snapshot,
             )?
         };
+
         self.audit("subscriptions.seek", name.as_str(), described(&commands), deadline).await?;
         let info = &info;
         let moved: Vec<(u32, Result<Offset, ApiError>)> = stream::iter(commands)
             .map(|(partition, command)| async move {
-                // Begins the subscription first, so that a partition that never had a consumer counts what retention
-                // deleted.
+                // The subscription is begun in the partition before it is moved. Otherwise a partition that never had a
+                // consumer wouldn't count the messages that retention has deleted as lost.
                 let moved = match self.begin_in(&partition, info, deadline).await {
                     Ok(()) => self.move_in(&partition, &command, deadline).await,
                     Err(error) => Err(error),
@@ -109,7 +111,7 @@ fn described(commands: &[(Partition, PartitionCommand)]) -> String {
 }
 
 /// The number by which partitions recognize a retried request. A request without an id gets a new number each time.
-fn number(request_id: &str) -> Result<u64, ApiError> {
+fn request_number(request_id: &str) -> Result<u64, ApiError> {
     if request_id.len() > REQUEST_ID_BYTES_MAX {
         let expected = format!("at most {REQUEST_ID_BYTES_MAX} bytes");
         let invalid = ApiError::invalid(Reason::InvalidArgument, "request_id", request_id, &expected);
@@ -156,10 +158,10 @@ mod tests {
 
     #[test]
     fn seek_numbers_are_equal_only_for_equal_nonempty_request_ids() {
-        assert_eq!(number("a").ok(), number("a").ok());
-        assert_ne!(number("a").ok(), number("b").ok());
-        assert_ne!(number("").ok(), number("").ok());
-        assert!(number(&"x".repeat(REQUEST_ID_BYTES_MAX)).is_ok());
-        assert!(number(&"x".repeat(REQUEST_ID_BYTES_MAX + 1)).is_err());
+        assert_eq!(request_number("a").ok(), request_number("a").ok());
+        assert_ne!(request_number("a").ok(), request_number("b").ok());
+        assert_ne!(request_number("").ok(), request_number("").ok());
+        assert!(request_number(&"x".repeat(REQUEST_ID_BYTES_MAX)).is_ok());
+        assert!(request_number(&"x".repeat(REQUEST_ID_BYTES_MAX + 1)).is_err());
     }
 }

@@ -1,4 +1,5 @@
-//! The start of a queue's subscription that names none: the jobs that nobody has handled (ADR 0104).
+//! Where a new subscription of a queue starts if its request names no start: at the jobs that no subscription has
+//! handled (ADR 0104).
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use crate::platform::limits::PEER_CALLS_AT_ONCE;
 use crate::platform::partition::Partition;
 use crate::session::Session;
 
-/// For how long a creation waits for the leaders. A leader may need one period of its cleanup first.
+/// How long the creation of a subscription waits for the partitions' leaders. A leader may have to finish one pass of
+/// its cleanup first.
 const BEGIN_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 impl Session {
@@ -22,8 +24,8 @@ impl Session {
         is_queue.then_some((Setting::TakesUnhandled, Some(1))).into_iter().collect()
     }
 
-    /// Has each leader begin such a subscription, so that its backlog shows the jobs at once. Each leader's cleanup
-    /// does that too, so a failure needs no report.
+    /// If a new subscription takes the unhandled jobs of its queue, has each leader begin it, so that its backlog shows
+    /// those jobs at once. Each leader's cleanup begins it too, so a failure here needs no report.
     pub(crate) async fn take_unhandled(&self, subscription: &SubscriptionInfo, deadline: Deadline) {
         let map = self.cluster.map.current();
         let deadline = deadline.within(BEGIN_TIMEOUT.min(deadline.remaining() / 2));
@@ -43,7 +45,8 @@ impl Session {
     ) -> Result<(), ApiError> {
         let map = self.cluster.map.current();
         if map.waits_for_unhandled(subscription) {
-            // Only the leader can tell when it knows the unhandled jobs. It begins the subscription before a snapshot.
+            // Only the leader knows when it has found all unhandled jobs, so this node can't propose the command.
+            // Asking for a snapshot makes the leader begin the subscription.
             return self.snapshot_in(partition, subscription, deadline).await.map(drop);
         }
         let start = subscription.start_of(partition.id.index);

@@ -25,7 +25,7 @@ impl Session {
             .map(|partition| async move { self.status_in(&partition, subscription, deadline).await })
             .buffered(PEER_CALLS_AT_ONCE);
         let mut status: Vec<_> = status.collect().await;
-        // An error text may quote its message.
+        // An error text may quote the content of a message, so only a caller who may consume the messages sees it.
         if !self.may(Permission::SubscriptionsConsume, subscription.name.as_str()) {
             status.iter_mut().for_each(|status| status.last_error.clear());
         }
@@ -38,7 +38,7 @@ impl Session {
         Partition::all(&*topic.ok_or_else(|| ApiError::topic_not_found(&subscription.topic))?)
     }
 
-    /// Doesn't wait for an election, because the status is only informational.
+    /// The status in one partition. Doesn't wait for an election, because the status is only informational.
     async fn status_in(
         &self,
         partition: &Partition,

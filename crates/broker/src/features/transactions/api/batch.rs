@@ -1,4 +1,4 @@
-//! `BatchCommitTransactions`: independent transactions that share a call.
+//! `BatchCommitTransactions`: commits several independent transactions with one call, and streams their results.
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_model::Reason;
@@ -12,7 +12,7 @@ use crate::platform::metrics::calls::CallKind;
 use crate::session::operations::streaming_operations;
 use crate::session::{Responses, Session};
 
-/// Results in one response: with 1,000 message ids each, they stay below gRPC's usual limit of 4 MiB.
+/// The most results in one response. With 1,000 message ids each, they stay below gRPC's usual limit of 4 MiB.
 const RESULTS_MAX: usize = 32;
 
 streaming_operations! {

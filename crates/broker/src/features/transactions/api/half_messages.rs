@@ -1,4 +1,7 @@
-//! Stores half messages, and commits or discards them. The feature's `task` handles those left undecided.
+//! Stores half messages, and publishes or discards them.
+//!
+//! A half message is a transaction whose messages are stored but stay invisible until a client decides on them. The
+//! feature's `task` handles the half messages that nobody decides on.
 
 use quorate_model::limits::HALF_MESSAGE_AGE_MS_MAX;
 use quorate_model::partition::Payload;
@@ -34,6 +37,7 @@ impl Session {
             time.map(|time| convert::duration_ms(time, field, 1_000..=HALF_MESSAGE_AGE_MS_MAX)).transpose()
         };
         let expire_after_ms = ms(expire_after, "hold.expire_after")?.unwrap_or(HALF_MESSAGE_AGE_MS_MAX);
+
         let mut topics = Vec::new();
         for (to, _) in &batches {
             let topic = self.cluster.partition(to.topic, to.index).await?.topic;
@@ -45,12 +49,14 @@ impl Session {
         if check_topic.is_empty() {
             return if check_after.is_some() { Err(ApiError::missing(CHECK_TOPIC)) } else { Ok(held) };
         }
+
         let after_ms = ms(check_after, "hold.check_after")?.unwrap_or(CHECK_AFTER_MS_DEFAULT);
         if after_ms >= expire_after_ms {
             let value = format!("{after_ms} ms");
             let expected = format!("less than hold.expire_after, {expire_after_ms} ms");
             return Err(ApiError::invalid(Reason::InvalidArgument, "hold.check_after", &value, &expected));
         }
+
         let of_field = |error: ApiError| error.with("field", &CHECK_TOPIC);
         TopicName::parse(&check_topic).map_err(|error| of_field(error.into()))?;
         let topic = self.cluster.topic(&check_topic).await.map_err(of_field)?.id;
@@ -67,12 +73,12 @@ impl Session {
 
     pub(super) async fn hold(
         &self,
-        home: &Partition,
+        primary: &Partition,
         id: u128,
         held: HalfMessage,
         deadline: Deadline,
     ) -> Result<v1::CommitTransactionResponse, ApiError> {
-        let handle = held.handle(home.id, id);
+        let handle = held.handle(primary.id, id);
         if handle.to_string().len() > Handle::BYTES_MAX {
             let expected =
                 format!("fewer in a half message: their names must fit into its handle of {} bytes", Handle::BYTES_MAX);
@@ -93,7 +99,7 @@ impl Session {
                 ApiError::new(error.reason(), text).with("field", &CHECK_TOPIC)
             })?;
         }
-        let response = self.commit(home, Request::Hold { id, held }, Routing::Forward, deadline).await?;
+        let response = self.commit(primary, Request::Hold { id, held }, Routing::Forward, deadline).await?;
         Ok(v1::CommitTransactionResponse {
             handle: handle.to_string(),
             duplicate: response.repeated,
@@ -116,8 +122,9 @@ impl Session {
             _ => return Err(ApiError::invalid(Reason::InvalidArgument, "decision", &decision, "publish or discard")),
         };
         let topic = self.cluster.topic(topics[0].as_str()).await?;
-        let home = self.cluster.partition(topic.id, partition).await?;
-        let response = self.commit(&home, Request::Decide { id, topics, decision }, Routing::Forward, deadline).await?;
+        let primary = self.cluster.partition(topic.id, partition).await?;
+        let response =
+            self.commit(&primary, Request::Decide { id, topics, decision }, Routing::Forward, deadline).await?;
         if decision == Decision::Discard && !response.repeated {
             self.audit_frequent("transactions.discard", topic.name.as_str(), format!("half message {handle}")).await;
         }

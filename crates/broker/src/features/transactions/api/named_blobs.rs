@@ -1,4 +1,5 @@
-//! Finds the blobs that pending transactions name. Their messages are in no topic yet.
+//! Finds the blobs to which the messages of pending transactions refer. Those messages are in no topic yet, so a search
+//! of the topics would take their blobs for unused.
 
 use std::collections::BTreeSet;
 
@@ -16,10 +17,11 @@ use crate::platform::yielding::pace_decompression;
 use crate::routing::cluster::Cluster;
 use crate::routing::peers::Traffic;
 
-/// The blobs in one request.
+/// The most blobs that one request to a node asks about.
 const BLOBS_AT_ONCE: usize = 10_000;
 
-/// Those of the blobs' tokens that a half message or an outbox entry names. Fails unless every partition has answered.
+/// Returns the `tokens` of the blobs to which a half message or an outbox entry refers. Fails unless every partition
+/// has answered.
 pub(crate) async fn find(cluster: &Cluster, map: &ClusterMap, tokens: &[u128]) -> Result<BTreeSet<u128>, ApiError> {
     let groups = || map.groups().map(|state| state.group).filter(|group| *group != GroupId::METADATA);
     let leaders: BTreeSet<NodeId> = groups().filter_map(|group| Some(cluster.router.leader(group)?.node)).collect();

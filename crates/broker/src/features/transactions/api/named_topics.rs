@@ -1,7 +1,8 @@
 //! Keeps a topic from being deleted while a half message names it, as a destination or for checks.
 //!
-//! The metadata group doesn't know of half messages, so the nodes are asked. They can miss one that is being stored, or
-//! whose replicas are all down. The leader refuses to publish such a half message if one of its destinations is gone.
+//! The metadata's Raft group doesn't know of half messages, so the nodes are asked. They can miss a half message that
+//! is just being stored, or whose replicas are all down. If one of its destinations is then deleted, its partition's
+//! leader refuses to publish it.
 
 use futures::future::join_all;
 use quorate_consensus::RaftGroup;

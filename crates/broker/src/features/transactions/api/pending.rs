@@ -33,9 +33,9 @@ pub(crate) async fn list(
     Ok(of_cluster(cluster, &map, topic, deadline).await)
 }
 
-/// Fails if deleting a topic would break a transaction's atomicity: a half message names it, or it stores committed
-/// messages for another topic that is stalled. Its partitions whose leader doesn't answer are ignored, so that a broken
-/// topic can be deleted.
+/// Fails if deleting a topic would break a transaction's atomicity: a half message names the topic, or the topic's
+/// outbox holds committed messages for another topic that is stalled. The topic's partitions whose leader doesn't
+/// answer are ignored, so that a broken topic can be deleted.
 pub(crate) async fn check_deletable(cluster: &Cluster, name: &TopicName, deadline: Deadline) -> Result<(), ApiError> {
     let Some(topic) = cluster.find(|map| map.topic(name.as_str()).cloned()).await? else { return Ok(()) };
     named_topics::check_unnamed(cluster, &topic, deadline).await?;
@@ -92,7 +92,7 @@ pub(crate) async fn answer(cluster: &Cluster, request: ListPendingRequest) -> Li
     }
 }
 
-/// Lists what is pending in the partitions that this node leads.
+/// Lists the half messages and the outbox entries in the partitions that this node leads.
 fn of_node(cluster: &Cluster, request: &ListPendingRequest) -> ListPendingResponse {
     if let Some(topic) = request.topic_id.filter(|_| request.finds_naming) {
         let naming_handle = named_topics::find_on_node(cluster, TopicId::new(topic)).unwrap_or_default();
@@ -103,8 +103,9 @@ fn of_node(cluster: &Cluster, request: &ListPendingRequest) -> ListPendingRespon
     let mut listed = ListPendingResponse::default();
     let groups = cluster.router.groups().list();
     for group in groups.into_iter().filter(|group| group.leadership().is_self && group.has_working_leader()) {
-        let home = map.partition(group.id()).and_then(|(home, _)| lister.partition(home));
-        let Some(home) = home.filter(|home| request.topic_id.is_none_or(|id| id == home.id.topic.get())) else {
+        let primary = map.partition(group.id()).and_then(|(primary, _)| lister.partition(primary));
+        let Some(primary) = primary.filter(|primary| request.topic_id.is_none_or(|id| id == primary.id.topic.get()))
+        else {
             continue;
         };
         let mut staged: BTreeMap<PartitionId, Vec<OutboxEntry>> = BTreeMap::new();
@@ -113,8 +114,8 @@ fn of_node(cluster: &Cluster, request: &ListPendingRequest) -> ListPendingRespon
             machine.commits().held().clone()
         });
         listed.group_ids.push(group.id().get());
-        listed.transactions.extend(held.iter().flatten().map(|(id, held)| lister.held(&home, *id, held)));
-        listed.transactions.extend(staged.values().filter_map(|batches| lister.staged(&home, batches)));
+        listed.transactions.extend(held.iter().flatten().map(|(id, held)| lister.held(&primary, *id, held)));
+        listed.transactions.extend(staged.values().filter_map(|batches| lister.staged(&primary, batches)));
         listed.omitted += keep_oldest(&mut listed.transactions);
     }
     listed
@@ -141,7 +142,7 @@ impl Lister<'_> {
         Partition::of(self.map.topic_by_id(id.topic)?, id.index).ok()
     }
 
-    fn held(&self, home: &Partition, id: u128, held: &HalfMessage) -> v1::PendingTransaction {
+    fn held(&self, primary: &Partition, id: u128, held: &HalfMessage) -> v1::PendingTransaction {
         let to = held.batches.iter().filter_map(|(to, _)| Some(self.partition(*to)?.label()));
         let deleted = held.destinations().find(|(topic, _)| self.map.topic_by_id(*topic).is_none());
         let waits_for = match (deleted, held.check.map(|check| self.map.topic_by_id(check.topic))) {
@@ -151,34 +152,34 @@ impl Lister<'_> {
             (None, Some(Some(topic))) => format!("a decision; checks go to {}", topic.name),
         };
         v1::PendingTransaction {
-            handle: held.handle(home.id, id).to_string(),
+            handle: held.handle(primary.id, id).to_string(),
             transaction_id: held.name.clone(),
             to: to.take(PENDING_DESTINATIONS_LISTED).collect(),
             waits_for,
-            ..self.totals(home, held.time_ms, held.batches.iter().map(|(_, batch)| batch))
+            ..self.totals(primary, held.time_ms, held.batches.iter().map(|(_, batch)| batch))
         }
     }
 
     /// Summarizes the outbox entries for one destination.
-    fn staged(&self, home: &Partition, batches: &[OutboxEntry]) -> Option<v1::PendingTransaction> {
+    fn staged(&self, primary: &Partition, batches: &[OutboxEntry]) -> Option<v1::PendingTransaction> {
         let oldest = batches.first()?;
         let to = self.partition(oldest.to)?;
         let wanted = if self.cluster.has_working_leader(&to) { "an acknowledgement" } else { "a leader" };
         Some(v1::PendingTransaction {
             to: vec![to.label()],
             waits_for: format!("{wanted} of {}", to.label()),
-            ..self.totals(home, oldest.time_ms, batches.iter().map(|staged| &staged.batch))
+            ..self.totals(primary, oldest.time_ms, batches.iter().map(|staged| &staged.batch))
         })
     }
 
     fn totals<'b>(
         &self,
-        home: &Partition,
+        primary: &Partition,
         time_ms: u64,
         batches: impl Iterator<Item = &'b Payload> + Clone,
     ) -> v1::PendingTransaction {
         v1::PendingTransaction {
-            home: home.label(),
+            home: primary.label(),
             messages: batches.clone().map(|batch| u64::from(batch.count())).sum(),
             bytes: batches.map(|batch| batch.0.len() as u64).sum(),
             age: Duration::from_millis(self.now_ms.saturating_sub(time_ms)).try_into().ok(),

@@ -17,7 +17,8 @@ use crate::routing::cluster::Cluster;
 #[derive(Clone)]
 pub(crate) struct New {
     pub(crate) topic: String,
-    /// `None`: chosen by the ordering key, or by the transaction's id without one.
+    /// The partition that the request names. With `None`, the ordering key chooses the partition, or the transaction's
+    /// id if the message has no key.
     pub(crate) partition: Option<u32>,
     pub(crate) record: Record,
 }
@@ -29,8 +30,11 @@ pub(crate) struct TopicBatches {
     pub(crate) positions: Vec<(PartitionId, Vec<usize>)>,
 }
 
-/// Builds the batches of a client's transaction, which also acknowledges `acks` deliveries. `refuses_long_delays` is
-/// the field of its request, and `list` the name of the field with its messages.
+/// Checks the messages of a client's transaction, and builds its batches.
+///
+/// `id` chooses the partitions of messages without a key. `list` is the name of the request's field with the messages,
+/// for errors. `acks` is the number of deliveries that the transaction also acknowledges. `refuses_long_delays` is the
+/// request's field `refuse_long_delays`.
 pub(crate) async fn validated_batches(
     cluster: &Cluster,
     id: u128,
@@ -90,26 +94,30 @@ async fn build(
         let index = partition.unwrap_or_else(|| partition_in_transaction(id, &record.ordering_key, partitioner, count));
         let named = partition.filter(|_| topic.id.has_fixed_placement()).map(|index| Partition::of(&topic, index));
         let named = named.transpose().map_err(place)?;
+
         let mut rules = TopicRules::of_topic(cluster, &topic, origin);
         let record = rules.adapted(record);
         rules.check(&record, named.as_ref()).map_err(place)?;
         rules.report_misplaced_keys(cluster, std::slice::from_ref(&record), index, count);
-        // After one long delay, this node's map is as fresh as it gets.
+        // The first delay beyond the limit has already refreshed this node's cluster map, so later messages don't wait
+        // for another refresh.
         if delays.has_any() {
             rules.limit_delays_without_refresh(cluster);
         } else {
             rules.limit_delays(cluster, record.options.deliver_at_ms).await;
         }
         delays.add(&rules, &record);
+
         let attributes: usize = record.attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
         bytes += record.data.len() + record.ordering_key.len() + attributes;
         if bytes > TRANSACTION_DATA_BYTES {
             let text = format!("messages: more than {TRANSACTION_DATA_BYTES} bytes in one request");
             return Err(ApiError::new(Reason::BatchTooLarge, text).with("limit", &TRANSACTION_DATA_BYTES));
         }
+
         let partition = PartitionId::new(topic.id, index);
-        let share = *by_partition.entry(partition).or_insert(positions.len());
-        if share == positions.len() {
+        let batch_index = *by_partition.entry(partition).or_insert(positions.len());
+        if batch_index == positions.len() {
             cluster.partition(topic.id, index).await.map_err(place)?;
             cluster.check_open(topic.id).await.map_err(place)?;
             positions.push((partition, Vec::new()));
@@ -118,9 +126,10 @@ async fn build(
         if cluster.blobs.needs_registration(topic.id, &record) {
             cluster.blobs.register(cluster.map.current(), topic.id).await?;
         }
-        positions[share].1.push(position);
-        records[share].push(record);
+        positions[batch_index].1.push(position);
+        records[batch_index].push(record);
     }
+
     let batches = positions.iter().zip(records).map(|((to, _), records)| Ok((*to, Payload::of(*to, records)?)));
     let batches = batches.collect::<Result<_, ApiError>>()?;
     Ok((TopicBatches { batches, positions }, delays))

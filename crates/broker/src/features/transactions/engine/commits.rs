@@ -37,7 +37,8 @@ impl Transactions {
         routing: Routing,
         deadline: Deadline,
     ) -> Result<CommitResponse, ApiError> {
-        // An older leader would answer that it doesn't know the call, which reads as an unknown outcome.
+        // Refuse the request here. A leader of an older release would answer that it doesn't know the call, and the
+        // client would take that for an unknown outcome.
         if self.cluster.map.current().writable_level() < TRANSACTIONS_LEVEL {
             return Err(self.cluster.route_error(
                 RouteError::NotYetSupported { level: TRANSACTIONS_LEVEL },
@@ -138,8 +139,9 @@ async fn placed(entry: &Entry, place: MessageLocation, deadline: Deadline) -> Pl
     }
 }
 
-/// Waits for the batches of a transaction that an earlier request committed. Their numbers aren't stored, so a batch is
-/// pending until all earlier outbox entries for its partition have arrived.
+/// Waits for the batches of a transaction that an earlier request committed. It isn't known which outbox entries are
+/// that transaction's, so a batch counts as pending until all entries that the outbox now has for its partition have
+/// arrived.
 async fn await_outbox(group: &RaftGroup, batches: &[(PartitionId, Payload)], deadline: Deadline) -> Vec<Placed> {
     let end = group.look(|machine| machine.outgoing().next()).unwrap_or_default();
     loop {

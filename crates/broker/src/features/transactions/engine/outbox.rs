@@ -43,7 +43,7 @@ struct OutboxState {
 
 /// Tracks which batches of a transaction have reached their destinations, until it is dropped.
 pub(crate) struct Arrivals {
-    home: Arc<OutboxState>,
+    outbox: Arc<OutboxState>,
     transaction: u128,
     arrived: watch::Receiver<Arrived>,
 }
@@ -59,54 +59,57 @@ impl Arrivals {
 
     /// Wakes the sender to check the outbox.
     pub(crate) fn wake(&self) {
-        self.home.wake.notify_one();
+        self.outbox.wake.notify_one();
     }
 }
 
 impl Drop for Arrivals {
     fn drop(&mut self) {
-        self.home.waiting.lock().remove(&self.transaction);
+        self.outbox.waiting.lock().remove(&self.transaction);
         // The sender may now be idle and able to exit.
-        self.home.wake.notify_one();
+        self.outbox.wake.notify_one();
     }
 }
 
 impl Transactions {
     /// Starts tracking a transaction that is about to commit in a partition led here, and starts the outbox sender.
-    pub(crate) fn arrivals(self: &Arc<Self>, group: &RaftGroup, home: PartitionId, transaction: u128) -> Arrivals {
+    pub(crate) fn arrivals(self: &Arc<Self>, group: &RaftGroup, primary: PartitionId, transaction: u128) -> Arrivals {
         let (sender, arrived) = watch::channel(Arrived::new());
-        let home = self.home(group, home, |home| _ = home.waiting.lock().insert(transaction, sender));
-        Arrivals { home, transaction, arrived }
+        let outbox = self.ensure_sender(group, primary, |outbox| _ = outbox.waiting.lock().insert(transaction, sender));
+        Arrivals { outbox, transaction, arrived }
     }
 
     /// Starts or wakes the partition's outbox sender, if this node leads it and the outbox isn't empty.
     pub(crate) fn send_outgoing(self: &Arc<Self>, group: &RaftGroup) {
-        let home = group.look(|it| (!it.outgoing().is_empty() && !it.is_importing()).then(|| it.partition())).flatten();
-        if let Some(home) = home.filter(|_| group.leadership().is_self) {
-            // A sender that runs may not know of an entry whose proposal timed out.
-            self.home(group, home, |home| home.wake.notify_one());
+        let primary =
+            group.look(|it| (!it.outgoing().is_empty() && !it.is_importing()).then(|| it.partition())).flatten();
+        if let Some(primary) = primary.filter(|_| group.leadership().is_self) {
+            // A running sender is woken too, because it may not know of an entry that was applied after its proposal
+            // timed out.
+            self.ensure_sender(group, primary, |outbox| outbox.wake.notify_one());
         }
     }
 
-    /// Starts the partition's sender unless it is running. Calls `then` before the sender can exit.
-    fn home(
+    /// Starts the partition's sender unless it is running, and returns its state. `then` is called with the lock held,
+    /// so the sender can't exit as idle before that.
+    fn ensure_sender(
         self: &Arc<Self>,
         group: &RaftGroup,
         partition: PartitionId,
         then: impl FnOnce(&OutboxState),
     ) -> Arc<OutboxState> {
         let mut outboxes = self.outgoing.0.lock();
-        if let Some(home) = outboxes.get(&group.id()) {
-            then(home);
-            return Arc::clone(home);
+        if let Some(outbox) = outboxes.get(&group.id()) {
+            then(outbox);
+            return Arc::clone(outbox);
         }
-        let home = Arc::new(OutboxState::default());
-        then(&home);
-        outboxes.insert(group.id(), Arc::clone(&home));
+        let outbox = Arc::new(OutboxState::default());
+        then(&outbox);
+        outboxes.insert(group.id(), Arc::clone(&outbox));
         let sender =
-            Sender { transactions: Arc::clone(self), group: group.clone(), partition, home: Arc::clone(&home) };
+            Sender { transactions: Arc::clone(self), group: group.clone(), partition, outbox: Arc::clone(&outbox) };
         self.cluster.until_draining().spawn("outbox", sender, Sender::run);
-        home
+        outbox
     }
 }
 
@@ -116,21 +119,21 @@ struct Sender {
     transactions: Arc<Transactions>,
     group: RaftGroup,
     partition: PartitionId,
-    home: Arc<OutboxState>,
+    outbox: Arc<OutboxState>,
 }
 
 /// The outcome of one attempt to send an outbox batch.
 #[derive(Default)]
-struct Sent {
-    /// How many of its batches, from the first on, need no further attempt.
+struct SendOutcome {
+    /// How many of the outbox batch's entries, from the first on, need no further attempt.
     done: usize,
-    /// The offset of its first message, if that is known.
+    /// The offset of the outbox batch's first message in its destination, if that is known.
     offset: Option<Offset>,
 }
 
-type Sending = FuturesUnordered<BoxFuture<'static, (PartitionId, OutboxBatch, Sent)>>;
+type Sending = FuturesUnordered<BoxFuture<'static, (PartitionId, OutboxBatch, SendOutcome)>>;
 
-/// The numbers of the batches to send, by destination, in order.
+/// The numbers of the outbox entries that are still to be sent, by destination, in order.
 #[derive(Default)]
 struct Queues {
     waiting: BTreeMap<PartitionId, VecDeque<u64>>,
@@ -178,6 +181,7 @@ impl Sender {
         // Entries that have arrived, but whose removal from the outbox isn't committed yet.
         let mut unconfirmed: Vec<u64> = Vec::new();
         let mut confirming: Option<BoxFuture<'static, Result<(), Vec<u64>>>> = None;
+
         while leadership.borrow_and_update().is_self {
             self.begin(&mut sending, &mut queues);
             if !unconfirmed.is_empty() && confirming.is_none() {
@@ -186,6 +190,7 @@ impl Sender {
             if sending.is_empty() && confirming.is_none() && self.ends() {
                 return;
             }
+
             tokio::select! {
                 Some((to, outbox_batch, sent)) = sending.next(), if !sending.is_empty() => {
                     let arrived = &outbox_batch.batches()[..sent.done];
@@ -199,18 +204,19 @@ impl Sender {
                         unconfirmed.extend(numbers);
                     }
                 }
-                () = self.home.wake.notified() => {}
+                () = self.outbox.wake.notified() => {}
                 changed = leadership.changed() => if changed.is_err() { break },
             }
         }
+
         self.transactions.outgoing.0.lock().remove(&self.group.id());
         // Dropping the channels fails the waiting clients.
-        self.home.waiting.lock().clear();
+        self.outbox.waiting.lock().clear();
     }
 
     /// Tells waiting clients where their batches have arrived.
-    fn report(&self, outbox_batch: &OutboxBatch, sent: &Sent) {
-        let waiting = self.home.waiting.lock();
+    fn report(&self, outbox_batch: &OutboxBatch, sent: &SendOutcome) {
+        let waiting = self.outbox.waiting.lock();
         let mut offset = sent.offset;
         for (_, staged) in &outbox_batch.batches()[..sent.done] {
             if let Some(waiting) = waiting.get(&staged.transaction) {
@@ -228,6 +234,7 @@ impl Sender {
                 queues.waiting.entry(batch.to).or_default().push_back(number);
             }
         });
+
         let mut stuck = queues.busy.intersection(&queues.stuck).count();
         for to in queues.ready() {
             if sending.len() >= OUTGOING_AT_ONCE {
@@ -238,24 +245,26 @@ impl Sender {
             if is_stuck && stuck >= OUTGOING_STUCK_AT_ONCE {
                 continue;
             }
-            // One batch is enough to find out whether a destination is back.
+
+            // One entry is enough to find out whether a stuck destination is back.
             let numbers = queues.waiting[&to].iter().copied().take(if is_stuck { 1 } else { usize::MAX });
             let Some(outbox_batch) =
                 self.group.look(|machine| machine.outgoing().outbox_batch(numbers.clone())).flatten()
             else {
-                // An earlier leader has sent them.
+                // The entries have left the outbox, because an earlier leader has sent them.
                 let last = numbers.max();
                 queues.tried(to, last);
-                self.home.wake.notify_one();
+                self.outbox.wake.notify_one();
                 continue;
             };
+
             stuck += usize::from(is_stuck);
             queues.busy.insert(to);
             queues.last = Some(to);
             let transactions = Arc::clone(&self.transactions);
-            let home = self.partition;
+            let primary = self.partition;
             sending.push(Box::pin(async move {
-                let sent = send(&transactions.cluster, home, to, &outbox_batch).await;
+                let sent = send(&transactions.cluster, primary, to, &outbox_batch).await;
                 if sent.done == 0 {
                     sleep(OUTGOING_PAUSE).await;
                 }
@@ -267,7 +276,7 @@ impl Sender {
     /// Unregisters the sender if it is idle, and returns whether it was. The next transaction starts a new one.
     fn ends(&self) -> bool {
         let mut outboxes = self.transactions.outgoing.0.lock();
-        let is_idle = self.home.waiting.lock().is_empty()
+        let is_idle = self.outbox.waiting.lock().is_empty()
             && self.group.look(|machine| machine.outgoing().is_empty()).unwrap_or(true);
         if is_idle {
             outboxes.remove(&self.group.id());
@@ -277,34 +286,34 @@ impl Sender {
 }
 
 /// Appends an outbox batch to its destination. This is idempotent, also across leaders.
-async fn send(cluster: &Cluster, home: PartitionId, to: PartitionId, outbox_batch: &OutboxBatch) -> Sent {
+async fn send(cluster: &Cluster, primary: PartitionId, to: PartitionId, outbox_batch: &OutboxBatch) -> SendOutcome {
     let partition = match cluster.partition(to.topic, to.index).await {
-        Ok(_) if cluster.map.current().is_importing(to.topic) => return Sent::default(),
+        Ok(_) if cluster.map.current().is_importing(to.topic) => return SendOutcome::default(),
         Ok(partition) => partition,
         Err(error) if matches!(error.reason(), Reason::TopicNotFound | Reason::PartitionNotFound) => {
             let messages: u64 = outbox_batch.batches().iter().map(|(_, staged)| u64::from(staged.batch.count())).sum();
-            warn!(%home, %to, messages, "messages of transactions are dropped: their topic was deleted");
+            warn!(home = %primary, %to, messages, "messages of transactions are dropped: their topic was deleted");
             cluster.metrics.transactions.dropped.inc_by(messages);
-            return Sent { done: outbox_batch.batches().len(), offset: None };
+            return SendOutcome { done: outbox_batch.batches().len(), offset: None };
         }
-        Err(_) => return Sent::default(),
+        Err(_) => return SendOutcome::default(),
     };
-    let append = match Append::of_outbox(outbox_batch, home, cluster.env.wall_clock_ms()) {
+    let append = match Append::of_outbox(outbox_batch, primary, cluster.env.wall_clock_ms()) {
         Ok(append) => append,
         Err(error) => {
-            report_cause(&partition.label(), Some(&format!("outbox entries of {home} can't be read: {error}")));
-            return Sent::default();
+            report_cause(&partition.label(), Some(&format!("outbox entries of {primary} can't be read: {error}")));
+            return SendOutcome::default();
         }
     };
     let appended = cluster.append_own(&partition, append, SETTLEMENT_TIMEOUT).await;
     let Ok(answer) = appended else {
         report(partition.label(), &appended);
-        return Sent::default();
+        return SendOutcome::default();
     };
     let done = outbox_batch.arrived(&answer);
     let rejected = answer.as_ref().err().filter(|_| done == 0).map(ToString::to_string);
     report_cause(&partition.label(), rejected.as_deref());
-    Sent { done, offset: answer.ok().map(|appended| appended.base_offset) }
+    SendOutcome { done, offset: answer.ok().map(|appended| appended.base_offset) }
 }
 
 /// Commits the removal of delivered entries from the outbox. On failure, returns their numbers after a pause.

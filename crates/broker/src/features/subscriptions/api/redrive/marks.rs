@@ -22,7 +22,7 @@ use crate::session::Session;
 /// Short, so that `quorate dlq redrive` can soon continue the work of a run that was killed.
 const ACK_DEADLINE_MS: u64 = 10_000;
 
-/// The marks of one dead-letter topic.
+/// Records which messages of one dead-letter topic were redriven.
 pub(super) struct Marks<'a> {
     session: &'a Session,
     topic: Arc<TopicState>,
@@ -58,6 +58,7 @@ impl<'a> Marks<'a> {
         if positions.is_empty() {
             return Ok(());
         }
+
         let session = self.session;
         let subscription = self.subscription(deadline).await?;
         let map = session.cluster.map.current();
@@ -66,6 +67,9 @@ impl<'a> Marks<'a> {
         let Reply::Subscription(Ok(begun)) = session.execute_in(partition, &begin, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
+
+        // A commit fails as a whole if a concurrent redrive has marked one of its positions. It is then repeated
+        // without the marked positions.
         positions.sort();
         while !positions.is_empty() {
             let subscription = subscription.id;

@@ -1,5 +1,8 @@
-//! The leader's task for the group commits of one partition. One entry is in flight at a time; requests that arrive
-//! meanwhile share the next. The task exists while there are requests.
+//! The leader's task for the group commits of one partition. A group commit is one Raft log entry that carries out
+//! several requests.
+//!
+//! One entry is in flight at a time, and the requests that arrive meanwhile share the next entry. The task exists only
+//! while there are requests.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,7 +30,8 @@ use crate::routing::router::Routing;
 #[derive(Default)]
 pub(crate) struct Commits {
     pub(crate) versions: Versions,
-    /// Requests that wait, by partition. A partition is listed while its task runs.
+    /// The requests that wait for a group commit, by their partition's Raft group. A group is listed while its task
+    /// runs.
     queues: Mutex<BTreeMap<GroupId, VecDeque<PendingCommit>>>,
     /// When a commit first found the clock uncertain; `None` while it is trusted.
     uncertain_since: Mutex<Option<Instant>>,
@@ -124,7 +128,8 @@ impl Committer {
         }
     }
 
-    /// Plans and proposes one entry. `None`: the state changed meanwhile, and nothing was done.
+    /// Plans and proposes one entry. Returns `None` if the partition's state has changed meanwhile, so that nothing was
+    /// done and the requests must be planned again.
     async fn commit(&self, requests: &[&Request]) -> Result<Option<(Entry, Vec<Verdict>)>, ApiError> {
         let primary = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
         let primary = self.transactions.cluster.partition(primary.topic, primary.index).await?;
@@ -155,7 +160,9 @@ impl Committer {
     async fn plan(&self, primary: &Partition, requests: &[&Request]) -> Result<Option<Plan>, ApiError> {
         let ids: BTreeSet<u128> = requests.iter().flat_map(|request| request.ids()).collect();
         let streams: BTreeSet<_> = requests.iter().filter_map(|request| request.stream()).collect();
-        // Take the scope before the ids: a retry whose first attempt changed the version must count as a repeat.
+        // Take the scope, which fixes the streams' versions, before the ids are looked up. If a retry's first attempt
+        // has changed a version, its id is then found too, so the retry counts as a repeat and not as a version
+        // mismatch.
         let scope = self.group.index_scope();
         let versions = async {
             if !streams.is_empty() && self.transactions.cluster.map.current().is_store(primary.id.topic) {
@@ -197,7 +204,8 @@ impl Committer {
         deleted
     }
 
-    /// Proposes an entry. `None`: the state machine refused it because of an earlier one.
+    /// Proposes an entry, and returns the offset of its first message in this partition. Returns `None` if the state
+    /// machine has refused the entry, because an entry that was applied after the planning has outdated it.
     async fn propose(&self, primary: &Partition, commit: GroupCommit) -> Result<Option<Offset>, ApiError> {
         let here = commit.here.as_ref().map(|here| here.batch()).transpose()?;
         let command = PartitionCommand::GroupCommit(commit).encode();
@@ -220,7 +228,7 @@ impl Committer {
         }
     }
 
-    /// Answers the requests of an applied entry. Returns those that wait for the next.
+    /// Answers the requests of an applied entry. Returns the requests that were deferred to the next entry.
     async fn answer(&self, all: Vec<PendingCommit>, entry: Arc<Entry>, verdicts: Vec<Verdict>) -> Vec<PendingCommit> {
         let mut deferred = Vec::new();
         for (waiting, verdict) in all.into_iter().zip(verdicts) {

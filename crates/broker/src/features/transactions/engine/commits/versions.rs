@@ -14,7 +14,8 @@ use quorate_storage::ReadRecordsError;
 /// The most streams to cache. The cache is cleared when it is full.
 const STREAMS_MAX: usize = 16_384;
 
-/// Beyond this many newer messages, asking the index is faster than comparing their keys.
+/// A cached version is used only after checking that no newer message has the stream's key. Beyond this many newer
+/// messages, asking the index is faster than that check.
 const NEWER_MAX: u64 = 4_096;
 
 #[derive(Default)]
@@ -26,7 +27,8 @@ struct CachedVersion {
     end: Offset,
 }
 
-/// The revisions of keys in a key-value store. A tombstone is none, so that its removal changes no result.
+/// The revisions of keys in a key-value store. A key whose last record is a tombstone has no revision, so that nothing
+/// changes when compaction removes the tombstone.
 pub(super) async fn revisions(
     group: &RaftGroup,
     keys: &BTreeSet<StreamKey>,
