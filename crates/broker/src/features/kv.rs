@@ -63,7 +63,7 @@ impl Session {
     ) -> Result<v1::PutValueResponse, ApiError> {
         let v1::PutValueRequest { store, key, value, expected_revision, request_id } = request;
         let change = v1::Message { data: value, ..v1::Message::default() };
-        let revision = self.change_value((store, key), change, expected_revision, request_id, deadline).await?;
+        let revision = self.change_value(store, key, change, expected_revision, request_id, deadline).await?;
         Ok(v1::PutValueResponse { revision })
     }
 
@@ -84,7 +84,7 @@ impl Session {
         }
         let attributes = [TOMBSTONE_ATTRIBUTE].into_iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
         let change = v1::Message { attributes: attributes.collect(), ..v1::Message::default() };
-        self.change_value((store, key), change, expected_revision, request_id, deadline).await?;
+        self.change_value(store, key, change, expected_revision, request_id, deadline).await?;
         Ok(v1::DeleteValueResponse {})
     }
 
@@ -96,7 +96,8 @@ impl Session {
     /// Appends a value or a tombstone, and returns its message id.
     async fn change_value(
         &self,
-        (topic, key): (String, String),
+        topic: String,
+        key: String,
         change: v1::Message,
         expected: String,
         request_id: String,
@@ -112,6 +113,7 @@ impl Session {
             let valid = "a revision, `none` or `any`";
             return Err(ApiError::invalid(Reason::InvalidArgument, "expected_revision", &expected, valid));
         }
+
         let expected_version = if expected.is_empty() { ANY_VERSION.to_owned() } else { expected };
         let subject = format!("key {key:?} of store {topic}");
         let expected = expected_version.clone();

@@ -11,7 +11,7 @@ use quorate_model::batch::kafka::partition_for_record;
 use quorate_model::partition::Payload;
 use quorate_model::partition::commit::{self, deduplication_key};
 use quorate_model::{
-    Appended, MessageId, Offset, PartitionId, Reason, Record, RecordBatch, RecordBatchBuilder, TopicName,
+    Appended, MessageId, Offset, PartitionId, Reason, Record, RecordBatch, RecordBatchBuilder, TopicName, TopicState,
 };
 use tokio::time::Instant;
 
@@ -20,7 +20,7 @@ use crate::access::quotas::Meters;
 use crate::delivery::dispatch::content_bytes;
 use crate::log::append::{Append, OnElection};
 use crate::log::rules::checked::Checked;
-use crate::log::rules::{Origin, TopicRules};
+use crate::log::rules::{Origin, ScreenedRules, TopicRules};
 use crate::platform::error::ApiError;
 use crate::platform::limits::{
     BUILT_BATCH_BYTES, PUBLISH_MESSAGES_MAX, QUOTA_OVERHEAD_BYTES, REQUEST_ID_BYTES, SMALL_PUBLISH_BYTES,
@@ -71,6 +71,18 @@ type PartitionRecords = Vec<(usize, Checked<Record>)>;
 /// A batch or its error, with the positions that its messages have in the request.
 type PositionedBatch = (Vec<usize>, Result<Checked<RecordBatch>, ApiError>);
 
+/// The messages of one request, after each was checked and given a partition.
+struct GroupedMessages {
+    /// The valid messages, by the index of their partition.
+    by_partition: BTreeMap<u32, PartitionRecords>,
+    /// The result of each message in the request's order. So far, only an invalid message has one.
+    results: Vec<Option<Result<Published, ApiError>>>,
+    /// The hash of each message's deduplication id, in the request's order.
+    ids: Vec<Option<u128>>,
+    /// Whether the messages are bound to their partitions: by the request, an ordering key or a deduplication id.
+    is_placed: bool,
+}
+
 impl Session {
     /// Publishes messages, and returns a result for each, in their order.
     pub fn publish(&self, publish: Publish) -> BoxFuture<'_, Result<Vec<Result<Published, ApiError>>, ApiError>> {
@@ -113,6 +125,7 @@ impl Session {
         let mut messages: Vec<Result<NewMessage, ApiError>> = messages.collect();
         let sizes = messages.iter().flatten().map(|message| QUOTA_OVERHEAD_BYTES + content_bytes(&message.record));
         meters.charge(Resource::In, sizes.sum());
+
         TopicName::parse(&topic)?;
         let topic = self.cluster.topic(&topic).await?;
         let chosen = match named {
@@ -120,45 +133,16 @@ impl Session {
             None => None,
         };
         self.cluster.check_open(topic.id).await?;
+
         let mut rules = TopicRules::of_topic(&self.cluster, &topic, Origin::Publish);
         let rules = rules.screen(&self.cluster, &mut messages).await?;
-        let count = topic.partition_count();
-        let place = |key: &[u8]| topic.id.partition_for_key(key, count);
-
-        // Groups valid messages by partition. An invalid message gets its error at once.
-        let next = self.broker.round_robin.fetch_add(1, Ordering::Relaxed) % count.max(1);
-        let mut results = vec![None; messages.len()];
-        let mut ids = vec![None; messages.len()];
-        let mut by_partition: BTreeMap<u32, PartitionRecords> = BTreeMap::new();
-        // Whether the messages need a certain partition.
-        let mut is_placed = named.is_some();
-        for (position, message) in messages.into_iter().enumerate() {
-            let valid = message.and_then(|mut message| {
-                self.check_provenance(&mut message.record);
-                check_id(message.deduplication_id.as_deref())?;
-                Ok((rules.accept(message.record, chosen.as_ref())?, message.deduplication_id))
-            });
-            let (record, id) = match valid {
-                Ok(message) => message,
-                Err(error) if is_atomic => return Err(error),
-                Err(error) => {
-                    results[position] = Some(Err(error));
-                    continue;
-                }
-            };
-            is_placed |= id.is_some() || !record.ordering_key.is_empty();
-            ids[position] = id.as_deref().map(deduplication_key);
-            let partition = match named {
-                Some(named) => named,
-                None if record.ordering_key.is_empty() => id.map_or(next, |id| place(id.as_bytes())),
-                None => partition_for_record(topic.id, &record, count).unwrap_or_else(|| place(&record.ordering_key)),
-            };
-            by_partition.entry(partition).or_default().push((position, record));
-        }
+        let GroupedMessages { by_partition, mut results, ids, is_placed } =
+            self.group_by_partition(&topic, messages, &rules, chosen.as_ref(), is_atomic)?;
 
         if by_partition.values().flatten().any(|(_, record)| self.cluster.blobs.needs_registration(topic.id, record)) {
             self.cluster.blobs.register(self.cluster.map.current(), topic.id).await?;
         }
+
         let batch_bytes = if is_atomic { usize::MAX } else { BUILT_BATCH_BYTES };
         let partition = |index: &u32| chosen.clone().map_or_else(|| Partition::of(&topic, *index), Ok);
         let partitions: Vec<Partition> = by_partition.keys().map(partition).collect::<Result<_, _>>()?;
@@ -172,11 +156,57 @@ impl Session {
                 Box::pin(self.append_records(partition, partition_records, &ids, batch_bytes)).right_future()
             }
         });
+
         for (position, result) in join_all(appends).await.into_iter().flatten() {
             results[position] = Some(result);
         }
         let unanswered = || Err(ApiError::internal("the message was given to no partition"));
         Ok(results.into_iter().map(|result| result.unwrap_or_else(unanswered)).collect())
+    }
+
+    /// Checks each message, and groups the valid ones by partition. `chosen` is the partition that the request names.
+    /// An invalid message gets its error as its result, or fails the whole request if that `is_atomic`.
+    fn group_by_partition(
+        &self,
+        topic: &TopicState,
+        messages: Vec<Result<NewMessage, ApiError>>,
+        rules: &ScreenedRules<'_>,
+        chosen: Option<&Partition>,
+        is_atomic: bool,
+    ) -> Result<GroupedMessages, ApiError> {
+        let count = topic.partition_count();
+        let place = |key: &[u8]| topic.id.partition_for_key(key, count);
+        let next = self.broker.round_robin.fetch_add(1, Ordering::Relaxed) % count.max(1);
+
+        let mut results = vec![None; messages.len()];
+        let mut ids = vec![None; messages.len()];
+        let mut by_partition: BTreeMap<u32, PartitionRecords> = BTreeMap::new();
+        let mut is_placed = chosen.is_some();
+        for (position, message) in messages.into_iter().enumerate() {
+            let valid = message.and_then(|mut message| {
+                self.check_provenance(&mut message.record);
+                check_id(message.deduplication_id.as_deref())?;
+                Ok((rules.accept(message.record, chosen)?, message.deduplication_id))
+            });
+            let (record, id) = match valid {
+                Ok(message) => message,
+                Err(error) if is_atomic => return Err(error),
+                Err(error) => {
+                    results[position] = Some(Err(error));
+                    continue;
+                }
+            };
+
+            is_placed |= id.is_some() || !record.ordering_key.is_empty();
+            ids[position] = id.as_deref().map(deduplication_key);
+            let partition = match chosen {
+                Some(chosen) => chosen.id.index,
+                None if record.ordering_key.is_empty() => id.map_or(next, |id| place(id.as_bytes())),
+                None => partition_for_record(topic.id, &record, count).unwrap_or_else(|| place(&record.ordering_key)),
+            };
+            by_partition.entry(partition).or_default().push((position, record));
+        }
+        Ok(GroupedMessages { by_partition, results, ids, is_placed })
     }
 
     /// Appends a few messages. If other small publishes are in flight, these messages may share a log entry with those

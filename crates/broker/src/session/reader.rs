@@ -46,7 +46,7 @@ impl Session {
         let default_start = convert::start_or_earliest(request.start, "start")?;
         let read = |start, field: &str| convert::start_or_earliest(Some(start), field);
         let starts = positions::named(request.partitions, || Ok(default_start), read)?;
-        let mut starts: BTreeMap<u32, Start> = starts.into_iter().collect();
+        let starts: BTreeMap<u32, Start> = starts.into_iter().collect();
         let filter = Filter::optional(&request.filter)?.map(Arc::new);
         if filter.is_some() && request.as_batches {
             return Err(ApiError::invalid(
@@ -66,15 +66,7 @@ impl Session {
         }
 
         let follows_all = starts.is_empty() && !request.stop_at_end;
-        if starts.is_empty() {
-            let start = if request.next_offsets.is_empty() { default_start } else { of_new_partition(default_start) };
-            starts = (0..topic.partition_count()).map(|index| (index, start)).collect();
-        }
-        for (index, offset) in request.next_offsets {
-            let expected = "only partitions that are in `partitions`";
-            let not_read = || ApiError::invalid(Reason::InvalidArgument, "next_offsets", &index, expected);
-            *starts.get_mut(&index).ok_or_else(not_read)? = Start::Offset(Offset::new(offset));
-        }
+        let starts = complete_starts(starts, request.next_offsets, default_start, topic.partition_count())?;
         let bytes_max = READ_BYTES.checked_div(starts.len() as u64).unwrap_or(0).max(READ_BYTES_MIN);
 
         let options = FetchOptions {
@@ -97,23 +89,29 @@ impl Session {
             filter,
             decoder: self.cluster.reads.decoder(),
         };
-        let partitions = try_join_all(starts.keys().map(|index| self.cluster.partition(topic.id, *index))).await?;
-        let partitions: Vec<(Partition, Start)> = partitions.into_iter().zip(starts.values().copied()).collect();
-        let opened: Vec<(Offset, Reads)> = stream::iter(partitions)
-            .map(|(partition, start)| opener.open(partition, start, deadline))
-            .buffered(PEER_CALLS_AT_ONCE)
-            .try_collect()
-            .await?;
-        let next_offsets = starts.into_keys().zip(opened.iter().map(|(start, _)| start.get())).collect();
-        let started = request.report_start.then(|| Ok(response(Content::Started(Started { next_offsets }))));
-        let responses: Vec<Reads> = opened.into_iter().map(|(_, responses)| responses).collect();
-        if !follows_all {
-            return Ok(stream::iter(started).chain(stream::select_all(responses)).boxed());
-        }
-        let later = opener.later_partitions(&topic, default_start);
-        let responses = stream::iter(responses).map(Ok).chain(later).try_flatten_unordered(None);
-        Ok(stream::iter(started).chain(responses).boxed())
+        opener.open_all(&topic, starts, follows_all, request.report_start, deadline).await
     }
+}
+
+/// Returns the start of each partition that is read. `starts` has the partitions that the request names, where none
+/// means all. `next_offsets` resumes an earlier read, and replaces the starts of its partitions.
+fn complete_starts(
+    mut starts: BTreeMap<u32, Start>,
+    next_offsets: BTreeMap<u32, u64>,
+    default_start: Start,
+    partition_count: u32,
+) -> Result<BTreeMap<u32, Start>, ApiError> {
+    if starts.is_empty() {
+        let start = if next_offsets.is_empty() { default_start } else { of_new_partition(default_start) };
+        starts = (0..partition_count).map(|index| (index, start)).collect();
+    }
+
+    for (index, offset) in next_offsets {
+        let expected = "only partitions that are in `partitions`";
+        let not_read = || ApiError::invalid(Reason::InvalidArgument, "next_offsets", &index, expected);
+        *starts.get_mut(&index).ok_or_else(not_read)? = Start::Offset(Offset::new(offset));
+    }
+    Ok(starts)
 }
 
 /// The start of a partition that was added after a read began. All its messages are newer than the read, so only a
@@ -133,6 +131,37 @@ struct PartitionOpener {
 }
 
 impl PartitionOpener {
+    /// Opens the partitions in `starts`, and merges their responses. With `follows_all`, partitions that the topic gets
+    /// later are read too. With `report_start`, the first response has the offsets at which the partitions start.
+    async fn open_all(
+        self,
+        topic: &TopicState,
+        starts: BTreeMap<u32, Start>,
+        follows_all: bool,
+        report_start: bool,
+        deadline: Deadline,
+    ) -> Result<Reads, ApiError> {
+        let partitions = try_join_all(starts.keys().map(|index| self.cluster.partition(topic.id, *index))).await?;
+        let partitions: Vec<(Partition, Start)> = partitions.into_iter().zip(starts.values().copied()).collect();
+        let opened: Vec<(Offset, Reads)> = stream::iter(partitions)
+            .map(|(partition, start)| self.open(partition, start, deadline))
+            .buffered(PEER_CALLS_AT_ONCE)
+            .try_collect()
+            .await?;
+
+        let next_offsets = starts.into_keys().zip(opened.iter().map(|(start, _)| start.get())).collect();
+        let started = report_start.then(|| Ok(response(Content::Started(Started { next_offsets }))));
+        let responses: Vec<Reads> = opened.into_iter().map(|(_, responses)| responses).collect();
+        if !follows_all {
+            return Ok(stream::iter(started).chain(stream::select_all(responses)).boxed());
+        }
+
+        let default_start = self.options.start;
+        let later = self.later_partitions(topic, default_start);
+        let responses = stream::iter(responses).map(Ok).chain(later).try_flatten_unordered(None);
+        Ok(stream::iter(started).chain(responses).boxed())
+    }
+
     /// Returns the offset that `start` resolves to, and the responses from there.
     async fn open(&self, partition: Partition, start: Start, deadline: Deadline) -> Result<(Offset, Reads), ApiError> {
         let options = FetchOptions { start, ..self.options.clone() };

@@ -6,6 +6,7 @@ mod history;
 mod kafka_clients;
 pub(crate) mod led;
 mod summaries;
+mod topic_facts;
 
 use quorate_model::{NodeId, Reason};
 use quorate_proto::internal::FetchMetricsRequest;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use quorate_filter::Filter;
-use quorate_model::{Offset, Reason, Record, SubscriptionInfo, SubscriptionName, TopicName, TopicState};
+use quorate_model::{Offset, Reason, Record, SubscriptionInfo, SubscriptionName, TopicId, TopicName, TopicState};
 use quorate_proto::internal::fetch_statuses_request::Message;
 use quorate_proto::v1;
 
@@ -97,6 +97,7 @@ impl Session {
         if resume.is_some_and(|(index, _)| partitions.iter().all(|partition| partition.id.index != index)) {
             return Err(paging::invalid_token(&request.page_token));
         }
+
         let wanted = Criteria {
             filters: [
                 Filter::optional(&request.filter)?,
@@ -112,6 +113,7 @@ impl Session {
             },
             without_data: request.without_data,
         };
+
         let mut page = Page { size_max, scanned: 0, bytes: 0, messages: Vec::new(), described: Vec::new() };
         let page_token = request.page_token.as_str();
         let reading = async {
@@ -119,45 +121,72 @@ impl Session {
                 let filling = self.fill_newest_first(&mut page, partitions, &wanted, start, page_token, deadline);
                 return Box::pin(filling).await;
             }
-            for partition in partitions {
-                let fetch = match resume {
-                    Some((index, _)) if partition.id.index < index => continue,
-                    Some((index, next)) if partition.id.index == index => {
-                        self.fetch_again(&partition, next, deadline).await
-                    }
-                    _ => self.fetch_from(&partition, start, deadline).await,
-                };
-                if let Some(next) = page.fill(fetch?, &partition, &wanted, &self.cluster.reads.decoder()).await? {
-                    return Ok(token(&partition, next));
-                }
-            }
-            Ok::<_, ApiError>(String::new())
+            self.fill_oldest_first(&mut page, partitions, &wanted, start, resume, deadline).await
         };
         let next_page_token = deadline.limit(reading).await.map_err(|_| ApiError::expired())??;
+
         let Page { mut messages, described, .. } = page;
         let mut statuses = Vec::<v1::MessageStatus>::new();
         if let Some(subscription) = subscription {
-            let mut by_partition = BTreeMap::<u32, Vec<usize>>::new();
-            for (position, (index, _)) in described.iter().enumerate() {
-                by_partition.entry(*index).or_default().push(position);
-            }
-            statuses.resize(described.len(), v1::MessageStatus::default());
-            for (index, positions) in by_partition {
-                let partition = self.cluster.partition(topic.id, index).await?;
-                let messages = positions.iter().map(|position| described[*position].1).collect();
-                let asked =
-                    StatusQuery { partition, subscription: Arc::clone(&subscription), messages, is_own_task: false };
-                let found = self.statuses(&asked, LeaderAction::Nothing, deadline).await?;
-                for (position, status) in positions.into_iter().zip(found) {
-                    statuses[position] = status;
-                }
-            }
+            statuses = self.statuses_in_page(topic.id, &subscription, &described, deadline).await?;
             let is_wanted =
                 |(_, it): &(_, v1::MessageStatus)| request.states.is_empty() || request.states.contains(&it.state);
             (messages, statuses) = messages.into_iter().zip(statuses).filter(is_wanted).unzip();
         }
         self.cluster.metrics.topic_out(topic.name.as_str(), &messages);
         Ok(v1::ListMessagesResponse { messages, next_page_token, statuses, newest_first })
+    }
+
+    /// Fills `page` from one partition after another, and returns the token of the next page. `resume` is the partition
+    /// index and the offset in the request's page token.
+    async fn fill_oldest_first(
+        &self,
+        page: &mut Page,
+        partitions: Vec<Partition>,
+        wanted: &Criteria,
+        start: Start,
+        resume: Option<(u32, Offset)>,
+        deadline: Deadline,
+    ) -> Result<String, ApiError> {
+        for partition in partitions {
+            let fetch = match resume {
+                Some((index, _)) if partition.id.index < index => continue,
+                Some((index, next)) if partition.id.index == index => {
+                    self.fetch_again(&partition, next, deadline).await
+                }
+                _ => self.fetch_from(&partition, start, deadline).await,
+            };
+            if let Some(next) = page.fill(fetch?, &partition, wanted, &self.cluster.reads.decoder()).await? {
+                return Ok(token(&partition, next));
+            }
+        }
+        Ok(String::new())
+    }
+
+    /// Asks each partition's leader for the states of a page's messages, and returns them in the page's order.
+    async fn statuses_in_page(
+        &self,
+        topic: TopicId,
+        subscription: &Arc<SubscriptionInfo>,
+        described: &[(u32, Message)],
+        deadline: Deadline,
+    ) -> Result<Vec<v1::MessageStatus>, ApiError> {
+        let mut by_partition = BTreeMap::<u32, Vec<usize>>::new();
+        for (position, (index, _)) in described.iter().enumerate() {
+            by_partition.entry(*index).or_default().push(position);
+        }
+
+        let mut statuses = vec![v1::MessageStatus::default(); described.len()];
+        for (index, positions) in by_partition {
+            let partition = self.cluster.partition(topic, index).await?;
+            let messages = positions.iter().map(|position| described[*position].1).collect();
+            let query = StatusQuery { partition, subscription: Arc::clone(subscription), messages, is_own_task: false };
+            let found = self.statuses(&query, LeaderAction::Nothing, deadline).await?;
+            for (position, status) in positions.into_iter().zip(found) {
+                statuses[position] = status;
+            }
+        }
+        Ok(statuses)
     }
 
     /// The topic and the subscription that a request names.

@@ -138,7 +138,7 @@ impl Tracer<'_> {
             self.search(first + 1..end, has_commits || entry.is_none(), &mut histories, &mut commits, until).await;
         traced.unsearched_entries = searched.map_err(unreadable)?;
         for (((info, history), state), commits) in infos.iter().zip(histories).zip(states).zip(commits) {
-            let made = self.copies((info, position), &record, &history, &commits, until)?;
+            let made = self.copies(info, position, &record, &history, &commits, until)?;
             tokio::task::consume_budget().await;
             let mut one = self.in_subscription(info, position, history, state).await;
             (one.copies, one.omitted_copies) = self.locate_all(made, until).await;
@@ -260,8 +260,9 @@ impl Tracer<'_> {
         info: &SubscriptionInfo,
         position: Position,
         mut history: History,
-        (mut state, mut detail): State,
+        replicated_state: State,
     ) -> v1::SubscriptionTrace {
+        let (mut state, mut detail) = replicated_state;
         let dispatch = &self.session.broker.dispatch;
         let group = self.group.id();
         if let Some((attempt, at_ms)) = dispatch.delivery_of(group, info.id, position).await {
@@ -271,14 +272,14 @@ impl Tracer<'_> {
         } else if ["waiting", "retrying"].contains(&state) && dispatch.subscribers(group, info.id) == 0 {
             detail += "; no subscriber is connected";
         }
-        let events = history.events.into_iter().map(described).collect();
+        let events = history.events.into_iter().map(|(time_ms, happened)| described(time_ms, happened)).collect();
         let subscription = info.name.to_string();
         let state = state.to_owned();
         v1::SubscriptionTrace { subscription, state, detail, events, ..Default::default() }
     }
 }
 
-fn described((time_ms, happened): (Option<u64>, Event)) -> v1::TraceEvent {
+fn described(time_ms: Option<u64>, happened: Event) -> v1::TraceEvent {
     let why =
         |error: String| if error.is_empty() { "nacked, or its lease ended".to_owned() } else { format!("{error:?}") };
     match happened {

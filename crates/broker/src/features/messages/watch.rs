@@ -153,7 +153,7 @@ impl Watcher {
                 () = draining.cancelled() => return Err(ApiError::draining()),
                 Some((target, polled)) = self.polls.next() => self.finish_poll(target, polled),
                 () = sleep_until(self.next_poll), if !self.targets.is_empty() => self.schedule_polls(),
-                Some(located) = self.reads.next() => self.finish_read(located),
+                Some((watch_id, partition, found)) = self.reads.next() => self.finish_read(watch_id, partition, found),
                 request = next_request(&mut self.requests) => match request {
                     Some(request) => self.apply(request?)?,
                     None => self.requests = None,
@@ -241,7 +241,7 @@ impl Watcher {
         }
     }
 
-    fn finish_read(&mut self, (watch_id, partition, found): Located) {
+    fn finish_read(&mut self, watch_id: u64, partition: PartitionId, found: Result<Option<StatusQuery>, ApiError>) {
         match found {
             Ok(Some(asked)) => {
                 let Some(open) = self.open.get_mut(&watch_id) else { return };

@@ -116,7 +116,7 @@ fn update_workers(broker: &Arc<Broker>, transport: &Arc<dyn Transport>, state: &
         match broker.push.policy.check_url(&push.url) {
             Ok(url) => {
                 let holder = requests.holder(Holder::of(&map, subscription));
-                let worker = Worker::new(broker, transport, holder, subscription, (url, push.clone()));
+                let worker = Worker::new(broker, transport, holder, subscription, url, push.clone());
                 let stopping = broker.push.shutdown.finishing.child_token();
                 let running = Box::pin(broker.push.shutdown.workers.track_future(worker.run(stopping.clone())));
                 let task = broker.cluster.until_draining().spawn_worker("push", running);

@@ -91,7 +91,7 @@ impl Session {
             return Err(rejected(ScheduleRejected::Exists(name)));
         } else {
             let replaced = map.replaced_schedule(&name, new).map_err(rejected)?;
-            self.wire_schedule(&map, &(name, Arc::new(replaced)), None)
+            self.wire_schedule(&map, &name, &replaced, None)
         };
         Ok(v1::PutScheduleResponse { schedule: Some(schedule), changed })
     }
@@ -271,8 +271,8 @@ impl Session {
         let names = page.iter().map(|(name, _)| name.to_string()).collect();
         let mut statuses = self.schedule_statuses(map, names, deadline.within(deadline.remaining() / 2)).await;
         let mut schedules = Vec::new();
-        for named in page {
-            schedules.push(self.wire_schedule(map, named, statuses.remove(named.0.as_str())));
+        for (name, schedule) in page {
+            schedules.push(self.wire_schedule(map, name, schedule, statuses.remove(name.as_str())));
             tokio::task::consume_budget().await;
         }
         schedules

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use quorate_model::access::Permission;
 use quorate_model::limits::{ATTRIBUTES_MAX, MISSED_OCCURRENCES_MAX, PRIORITY_MAX, SCHEDULE_MESSAGE_BYTES_MAX};
-use quorate_model::meta::schedules::{Definition, Missed, Template, Timing};
-use quorate_model::{ClusterMap, Reason, Record};
+use quorate_model::meta::schedules::{Definition, Missed, Schedule, Template, Timing};
+use quorate_model::{ClusterMap, Reason, Record, ScheduleName};
 use quorate_proto::v1::{self, MissedPolicy};
 
-use super::engine::{MANUAL_ATTRIBUTE, NAME_ATTRIBUTE, Named, PLANNED_ATTRIBUTE, Times};
+use super::engine::{MANUAL_ATTRIBUTE, NAME_ATTRIBUTE, PLANNED_ATTRIBUTE, Times};
 use super::warnings;
 use crate::log::convert;
 use crate::platform::error::ApiError;
@@ -130,7 +130,8 @@ impl Session {
     pub(super) fn wire_schedule(
         &self,
         map: &ClusterMap,
-        (name, schedule): &Named,
+        name: &ScheduleName,
+        schedule: &Schedule,
         mut status: Option<v1::ScheduleStatus>,
     ) -> v1::Schedule {
         let Definition { topic, timing, missed, message } = &schedule.definition;

@@ -50,6 +50,21 @@ unary_operations! {
     test_route(TestRouteRequest) -> TestRouteResponse = handle_test_route;
 }
 
+/// The fields that an update can change, each with whether the request has a value for it.
+fn updatable_fields(given: &v1::Subscription) -> [(&'static str, bool); 9] {
+    [
+        ("ack_deadline", given.ack_deadline.is_some()),
+        ("retry_policy", given.retry_policy.is_some()),
+        ("dead_letter_policy", given.dead_letter_policy.is_some()),
+        ("filter", !given.filter.is_empty()),
+        ("labels", !given.labels.is_empty()),
+        ("route", given.route.is_some()),
+        ("circuit_breaker", given.circuit_breaker.is_some()),
+        ("push", given.push.is_some()),
+        ("max_deliveries_per_second", given.max_deliveries_per_second > 0),
+    ]
+}
+
 impl Session {
     /// Validates the request before asking any partition for its start offset.
     async fn handle_create_subscription(
@@ -164,17 +179,7 @@ impl Session {
     ) -> Result<v1::UpdateSubscriptionResponse, ApiError> {
         let v1::UpdateSubscriptionRequest { subscription, update_mask, request_id, adopt } = request;
         let given = subscription.ok_or_else(|| ApiError::missing("subscription"))?;
-        let fields = [
-            ("ack_deadline", given.ack_deadline.is_some()),
-            ("retry_policy", given.retry_policy.is_some()),
-            ("dead_letter_policy", given.dead_letter_policy.is_some()),
-            ("filter", !given.filter.is_empty()),
-            ("labels", !given.labels.is_empty()),
-            ("route", given.route.is_some()),
-            ("circuit_breaker", given.circuit_breaker.is_some()),
-            ("push", given.push.is_some()),
-            ("max_deliveries_per_second", given.max_deliveries_per_second > 0),
-        ];
+        let fields = updatable_fields(&given);
         let meant = mask::meant(update_mask.as_ref(), &fields)?;
         let is_meant = |field| meant.contains(field);
 

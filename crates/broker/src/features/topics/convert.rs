@@ -90,6 +90,7 @@ pub(crate) fn change(
     ];
     let meant = mask::meant(update_mask, &[&removing[..1], &fields, &removing[1..], &settings].concat())?;
     let is_meant = |field| meant.contains(field);
+
     let change = TopicSettingsChange {
         deduplication_window_ms: is_meant("deduplication_window").then(|| window_ms(topic)).transpose()?,
         retention: is_meant("retention").then(|| retention(topic.retention.unwrap_or_default())).transpose()?,
@@ -100,24 +101,10 @@ pub(crate) fn change(
         kafka: None,
         cleanup: None,
     };
+
     let is_limited = change.retention.unwrap_or(present.retention) != Retention::UNLIMITED;
-    let kafka =
-        is_meant("compaction").then(|| with_compaction(&present.kafka, topic.compaction, is_limited)).transpose()?;
-    let kafka = match is_meant("set_kafka_settings") {
-        true => Some(with_given_settings(kafka.unwrap_or_else(|| present.kafka.clone()), topic)?),
-        false => kafka,
-    };
-    // Limits that a client sends back must not replace the Kafka settings from which they were derived.
-    let is_sent_back =
-        wire_local_retention(&present.kafka, present.is_keyed).is_some_and(|it| topic.local_retention == Some(it));
-    let kafka = match is_meant("local_retention") && !is_sent_back {
-        true => Some(with_local_retention(
-            kafka.unwrap_or_else(|| present.kafka.clone()),
-            topic.local_retention,
-            present.is_keyed,
-        )?),
-        false => kafka,
-    };
+    let kafka = changed_kafka_settings(topic, present, is_limited, is_meant)?;
+
     let acknowledged_ms = is_meant("acknowledged_retention").then(|| acknowledged_ms(topic)).transpose()?;
     let is_queue = Some(topic.queue).filter(|is_queue| is_meant("queue") && *is_queue != present.cleanup.is_queue);
     // Unchanged values need no command of feature level 4, so a client may send back the topic that it has read.
@@ -131,9 +118,38 @@ pub(crate) fn change(
             .transpose()?
             .filter(|it| *it != present.cleanup.unhandled),
     };
+
     let kafka = kafka.filter(|it| *it != present.kafka);
     let cleanup = Some(cleanup).filter(|it| *it != Default::default());
     Ok(TopicSettingsChange { kafka, cleanup, ..change })
+}
+
+/// Applies the three fields of an update that are stored as Kafka settings. Returns `None` if `is_meant` selects none
+/// of them. `is_limited` says whether the topic has retention limits after the update.
+fn changed_kafka_settings(
+    topic: &v1::Topic,
+    present: &TopicSettings,
+    is_limited: bool,
+    is_meant: impl Fn(&'static str) -> bool,
+) -> Result<Option<KafkaSettings>, ApiError> {
+    let mut kafka = None;
+    if is_meant("compaction") {
+        kafka = Some(with_compaction(&present.kafka, topic.compaction, is_limited)?);
+    }
+
+    if is_meant("set_kafka_settings") {
+        let before = kafka.unwrap_or_else(|| present.kafka.clone());
+        kafka = Some(with_given_settings(before, topic)?);
+    }
+
+    // Limits that a client sends back must not replace the Kafka settings from which they were derived.
+    let is_sent_back =
+        wire_local_retention(&present.kafka, present.is_keyed).is_some_and(|it| topic.local_retention == Some(it));
+    if is_meant("local_retention") && !is_sent_back {
+        let before = kafka.unwrap_or_else(|| present.kafka.clone());
+        kafka = Some(with_local_retention(before, topic.local_retention, present.is_keyed)?);
+    }
+    Ok(kafka)
 }
 
 /// The queue and compaction settings of a new topic. `None`: it has none.

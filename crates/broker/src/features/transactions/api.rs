@@ -33,31 +33,38 @@ unary_operations! {
     list_transactions(ListTransactionsRequest) -> ListTransactionsResponse = handle_list_transactions;
 }
 
+/// Checks the number of a transaction's messages, the length of its id, and that its fields fit together.
+fn check_request(request: &v1::CommitTransactionRequest) -> Result<(), ApiError> {
+    let count = request.messages.len();
+    if count > TRANSACTION_MESSAGES_MAX || (count == 0 && request.ack_ids.is_empty()) {
+        let expected = format!("1 to {TRANSACTION_MESSAGES_MAX}");
+        return Err(ApiError::invalid(Reason::InvalidArgument, "messages", &count, &expected)
+            .with("limit", &TRANSACTION_MESSAGES_MAX));
+    }
+    if request.transaction_id.len() > REQUEST_ID_BYTES {
+        let expected = format!("at most {REQUEST_ID_BYTES} bytes");
+        return Err(ApiError::invalid(
+            Reason::InvalidArgument,
+            "transaction_id",
+            &request.transaction_id.len(),
+            &expected,
+        ));
+    }
+    if request.hold.is_some() && !request.ack_ids.is_empty() {
+        let expected = "none together with `hold`: discarding the half message would lose the deliveries";
+        return Err(ApiError::invalid(Reason::InvalidArgument, "ack_ids", &request.ack_ids.len(), expected));
+    }
+    Ok(())
+}
+
 impl Session {
     async fn handle_commit_transaction(
         &self,
         request: v1::CommitTransactionRequest,
         deadline: Deadline,
     ) -> Result<v1::CommitTransactionResponse, ApiError> {
+        check_request(&request)?;
         let count = request.messages.len();
-        if count > TRANSACTION_MESSAGES_MAX || (count == 0 && request.ack_ids.is_empty()) {
-            let expected = format!("1 to {TRANSACTION_MESSAGES_MAX}");
-            return Err(ApiError::invalid(Reason::InvalidArgument, "messages", &count, &expected)
-                .with("limit", &TRANSACTION_MESSAGES_MAX));
-        }
-        if request.transaction_id.len() > REQUEST_ID_BYTES {
-            let expected = format!("at most {REQUEST_ID_BYTES} bytes");
-            return Err(ApiError::invalid(
-                Reason::InvalidArgument,
-                "transaction_id",
-                &request.transaction_id.len(),
-                &expected,
-            ));
-        }
-        if request.hold.is_some() && !request.ack_ids.is_empty() {
-            let expected = "none together with `hold`: discarding the half message would lose the deliveries";
-            return Err(ApiError::invalid(Reason::InvalidArgument, "ack_ids", &request.ack_ids.len(), expected));
-        }
 
         let sizes = request.messages.iter().map(|message| (message.topic.as_str(), message.encoded_len()));
         self.broker.access.publishing(&self.caller, sizes)?.charge();

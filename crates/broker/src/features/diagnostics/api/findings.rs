@@ -12,13 +12,13 @@ use quorate_model::diagnosis::{
 };
 use quorate_model::meta::owned::{OwnedKind, OwnedResource};
 use quorate_model::meta::schedules::Timing;
-use quorate_model::names::REDRIVE_PREFIX;
 use quorate_model::partition::subscription::deliver::DeliveryLimit;
 use quorate_model::{ClusterMap, NodeId, SubscriptionInfo, SubscriptionName, TopicId, TopicState};
 use quorate_proto::internal::FetchSummariesRequest;
 use quorate_proto::v1;
 
 use super::summaries::Reports;
+use super::topic_facts::add_replica_facts;
 use crate::log::convert;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -54,6 +54,7 @@ impl Session {
         let (topics, subscriptions) = self.examined_resources(&map, &request.subscription)?;
         let is_whole = request.subscription.is_empty();
         let with_metrics = is_whole && self.may(Permission::ClusterGet, "");
+
         // Diagnosing the whole cluster is expensive, so such calls take turns. Operators are exempt, because they can
         // cause the same work with `GetStatus` anyway.
         let _permit = if is_whole && !with_metrics {
@@ -62,6 +63,7 @@ impl Session {
         } else {
             None
         };
+
         let asked = FetchSummariesRequest {
             topic_ids: topics.iter().map(|it| it.id.get()).collect(),
             subscription_ids: subscriptions.iter().map(|it| it.id.get()).collect(),
@@ -79,68 +81,57 @@ impl Session {
         let schedules = OptionFuture::from(is_whole.then(|| Box::pin(self.schedule_facts(&map, deadline))));
         let (reports, (), refused_callers, schedules) =
             tokio::join!(self.reports(&map, asked, deadline), adding, refused, schedules);
+
         facts.schedules = schedules.unwrap_or_default();
-        facts.ownerless = self.ownerless_facts(&map, &subscriptions, is_whole);
-        facts.time_zone_versions = time_zone_versions(&map, &reports);
-        facts.metrics = metrics_of(&reports);
-        for topic in topics.iter().filter(|topic| topic.partition_count() > 1) {
-            facts.growth.extend(reports.growth(topic).map(|growth| (topic.name.to_string(), growth)));
-        }
-        facts.cleanups = topics.iter().flat_map(|topic| self.cleanup_facts(topic, &reports)).collect();
-        for topic in topics.iter().filter(|it| map.kafka_settings(it.id).is_compacted() && !map.cleanup(it.id).compacts)
-        {
-            facts.uncompacted_bytes.insert(topic.name.to_string(), reports.topic(topic).bytes);
-        }
-        for topic in topics.iter().copied().chain(subscriptions.iter().filter_map(|it| map.topic_by_id(it.topic))) {
-            let Some(import) = map.imports.get(&topic.id).filter(|import| !import.is_finished) else { continue };
-            let behind = Duration::from_millis(self.now_ms().saturating_sub(import.synced_ms));
-            facts.copies.insert(topic.name.to_string(), (import.synced_ms > 0).then_some(behind));
-        }
-        facts.tiers = topics.iter().flat_map(|topic| tier_facts(topic, &reports)).collect();
-        facts.has_leader_zone = map.leader_zone().is_some();
-        facts.zone_majorities = zone_majorities(&map, &topics, with_metrics);
-        facts.ineffective_settings =
-            topics.iter().map(|it| (it.name.to_string(), map.kafka_settings(it.id).ineffective(it))).collect();
-        facts.deleted_schemas =
-            crate::features::schemas::engine::with_deleted_schema(&map, topics.iter().map(|it| it.name.as_str()));
-        let with_replicas = |count| {
-            let found = topics.iter().filter(|it| it.replication_factor == count && !it.name.is_of_system());
-            found.map(|it| it.name.to_string()).collect()
-        };
-        facts.two_replicas = with_replicas(2);
-        if map.nodes.len() >= 3 {
-            facts.one_replica = with_replicas(1);
-        }
         facts.refused_callers = refused_callers;
-        let shares = reports.answers.by_node.values().flat_map(|it| &it.reached_shares);
-        let own = self.caller_limit();
-        let shares = shares.filter(|it| with_metrics || it.caller == own.caller());
-        facts.reached_shares = shares.map(|it| (it.caller.clone(), it.limit.clone())).collect();
+        facts.ownerless = self.ownerless_facts(&map, &subscriptions, is_whole);
+        self.add_topic_facts(&mut facts, &map, &topics, &subscriptions, &reports);
+        add_replica_facts(&mut facts, &map, &topics, with_metrics);
+        self.add_reported_facts(&mut facts, &map, &reports, with_metrics);
         facts.subscriptions = subscriptions.iter().map(|it| subscription_facts(&map, it, &reports)).collect();
-        facts.groups = self.group_facts(&reports);
-        facts.uncommitted = self.uncommitted_facts(&reports);
-        facts.dead_letter_readers = self.dead_letter_reader_facts(&reports);
-        // The nodes report refused clients only with their metrics, so only to a caller with `cluster.get`.
-        facts.refused_clients = super::kafka_clients::refused_client_facts(&reports);
+        super::dead_letters::add_risks(&mut facts, &map, &subscriptions);
         if is_whole && self.may(Permission::AccessGet, "") {
             facts.push_secret_exporters = map.push_secret_exporters().iter().map(ToString::to_string).collect();
         }
-        add_exports(&mut facts, &map, &reports);
-        facts.dead_letters = dead_letters(&map, &topics, &reports);
-        super::dead_letters::add_risks(&mut facts, &map, &subscriptions);
-        facts.stuck_sagas = topics.iter().map(|it| (it.name.to_string(), reports.stuck_sagas(it.id))).collect();
-        let nodes = reports.answers.by_node.iter().filter(|_| with_metrics);
+
+        let found = self.findings_from(&facts, &map, &subscriptions);
+        Ok(v1::DiagnoseResponse { missing_node_ids: reports.answers.missing, ..response(found) })
+    }
+
+    /// Adds the facts that the nodes have reported about themselves, their clients and their consumer groups.
+    fn add_reported_facts(&self, facts: &mut Facts, map: &ClusterMap, reports: &Reports, is_operator: bool) {
+        facts.time_zone_versions = time_zone_versions(map, reports);
+        facts.metrics = metrics_of(reports);
+        let nodes = reports.answers.by_node.iter().filter(|_| is_operator);
         facts.omitted_series = nodes.map(|(node, answer)| (*node, answer.omitted_series)).collect();
 
+        let shares = reports.answers.by_node.values().flat_map(|it| &it.reached_shares);
+        let own = self.caller_limit();
+        let shares = shares.filter(|it| is_operator || it.caller == own.caller());
+        facts.reached_shares = shares.map(|it| (it.caller.clone(), it.limit.clone())).collect();
+
+        facts.groups = self.group_facts(reports);
+        facts.uncommitted = self.uncommitted_facts(reports);
+        facts.dead_letter_readers = self.dead_letter_reader_facts(reports);
+
+        // The nodes report refused clients only with their metrics, so only to a caller with `cluster.get`.
+        facts.refused_clients = super::kafka_clients::refused_client_facts(reports);
+        add_exports(facts, map, reports);
+    }
+
+    /// A finding for each stopped subscription, followed by the findings that the rules derive from the facts.
+    fn findings_from(
+        &self,
+        facts: &Facts,
+        map: &ClusterMap,
+        subscriptions: &[&Arc<SubscriptionInfo>],
+    ) -> Vec<(Symptom, Finding)> {
         let stopped = subscriptions.iter().filter_map(|it| {
-            let why = self.wire_subscription(it, &map)?.stopped;
+            let why = self.wire_subscription(it, map)?.stopped;
             (!why.is_empty()).then(|| (Symptom::Backlog, diagnosis::stopped(it.name.as_str(), &why)))
         });
-        let found = Symptom::ALL.into_iter().flat_map(|it| it.causes(&facts).into_iter().map(move |cause| (it, cause)));
-        Ok(v1::DiagnoseResponse {
-            missing_node_ids: reports.answers.missing,
-            ..response(stopped.chain(found).collect())
-        })
+        let found = Symptom::ALL.into_iter().flat_map(|it| it.causes(facts).into_iter().map(move |cause| (it, cause)));
+        stopped.chain(found).collect()
     }
 
     /// The topics and subscriptions that the caller may see, or only the named subscription.
@@ -183,45 +174,6 @@ impl Session {
         resources.retain(|it| it.lacks_owner && !map.is_importing(it.topic) && is_shown(it));
         let facts = resources.into_iter().filter_map(|OwnedResource { kind, name, topic, .. }| {
             Some(OwnerlessFacts { kind, name, topic: map.topic_by_id(topic)?.name.to_string() })
-        });
-        facts.collect()
-    }
-
-    fn cleanup_facts(&self, topic: &TopicState, reports: &Reports) -> Vec<diagnosis::CleanupFacts> {
-        let facts = reports.partitions_of(topic.id).filter_map(|partition| {
-            let it = self.visible_cleanup(topic.name.as_str(), partition.cleanup.clone()?);
-            let at = it.settled_offset.map(|offset| format!(" at offset {offset}")).unwrap_or_default();
-            let until = |time: prost_types::Timestamp| {
-                let time_ms = u64::try_from(time.seconds).unwrap_or(0).saturating_mul(1_000);
-                Duration::from_millis(time_ms.saturating_sub(self.now_ms()))
-            };
-            let unhandled = it.unhandled.filter(|it| it.reported).map(|it| diagnosis::UnhandledFacts {
-                is_queue: self.cluster.map.current().cleanup(topic.id).is_queue,
-                waiting: it.messages,
-                abandoned: it.abandoned_messages,
-                removed_in: it.removal_time.map(until),
-                removed: it.removed_messages,
-            });
-
-            Some(diagnosis::CleanupFacts {
-                unhandled,
-                oldest_due_in: it.oldest_due_time.map(until),
-                oldest_attempts: it.oldest_attempts,
-                held_bytes: it.held_bytes,
-                topic: topic.name.to_string(),
-                partition: partition.partition,
-                bytes: partition.bytes,
-                is_full: it.full,
-                has_failed: it.activity == "failed",
-                is_requested: it.requested,
-                why: if it.blocker.is_empty() {
-                    it.why
-                } else {
-                    format!("{} {} needs a message{at}", it.blocked_by, it.blocker)
-                },
-                blocked_by: it.blocked_by,
-                blocked_for: it.blocked_for.and_then(convert::non_negative).unwrap_or_default(),
-            })
         });
         facts.collect()
     }
@@ -370,52 +322,6 @@ fn add_exports(facts: &mut Facts, map: &ClusterMap, reports: &Reports) {
         let known = facts.limited_exports.entry((topic, export.reads_jobs)).or_insert(age);
         *known = age.min(*known);
     }
-}
-
-fn tier_facts(topic: &TopicState, reports: &Reports) -> Vec<diagnosis::TierFacts> {
-    let facts = reports.partitions_of(topic.id).filter_map(|it| {
-        let v1::TierStatus { blocked_by, why, blocked_for, damage, .. } = it.cleanup.as_ref()?.tier.clone()?;
-        let blocked_for = blocked_for.and_then(convert::non_negative).unwrap_or_default();
-        Some(diagnosis::TierFacts {
-            topic: topic.name.to_string(),
-            partition: it.partition,
-            blocked_by,
-            why,
-            blocked_for,
-            damage,
-        })
-    });
-    facts.collect()
-}
-
-/// For each zone, the names of the Raft groups that would lose their majority if that zone failed.
-fn zone_majorities(
-    map: &ClusterMap,
-    topics: &[&Arc<TopicState>],
-    with_metadata: bool,
-) -> BTreeMap<String, Vec<String>> {
-    let mut found = BTreeMap::<String, Vec<String>>::new();
-    if let Some(zone) = map.zone_with_majority(&map.metadata.replicas).filter(|_| with_metadata) {
-        found.insert(zone.to_owned(), vec!["the metadata".to_owned()]);
-    }
-    for topic in topics {
-        for (id, state) in topic.partition_ids() {
-            if let Some(zone) = map.zone_with_majority(&state.replicas) {
-                found.entry(zone.to_owned()).or_default().push(format!("{}/{}", topic.name, id.index));
-            }
-        }
-    }
-    found
-}
-
-/// The number of dead letters that weren't redriven, for each of `topics` that is a subscription's dead-letter topic.
-fn dead_letters(map: &ClusterMap, topics: &[&Arc<TopicState>], reports: &Reports) -> BTreeMap<String, u64> {
-    let ids: BTreeSet<_> = map.subscriptions.values().filter_map(|it| Some(it.dead_letter.as_ref()?.topic)).collect();
-    let count = |topic: &TopicState| match map.subscription(&format!("{REDRIVE_PREFIX}{}", topic.name)) {
-        Some(redrive) => reports.subscription(map, redrive).backlog_messages,
-        None => reports.topic(topic).messages,
-    };
-    topics.iter().filter(|it| ids.contains(&it.id)).map(|it| (it.name.to_string(), count(it))).collect()
 }
 
 fn subscription_facts(map: &ClusterMap, subscription: &SubscriptionInfo, reports: &Reports) -> SubscriptionFacts {

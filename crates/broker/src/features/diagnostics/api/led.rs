@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::kafka_clients;
 use crate::delivery;
+use crate::features::diagnostics::engine::history::Baseline;
 use crate::features::kafka::engine::coordinator::consumer_groups;
 use crate::features::schedules::engine::time_zone_version;
 use crate::platform::limits::{PEER_CALLS_AT_ONCE, STATUS_TIMEOUT};
@@ -28,20 +29,10 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
     for id in &request.topic_ids {
         report.published_per_second.extend(rates.published.remove_entry(id));
         for (partition, group) in led(broker, &map, TopicId::new(*id)) {
-            let now = offsets(&group);
-            let earlier = baseline.as_ref().and_then(|baseline| baseline.end_offsets.get(&group.id()));
-            report.partitions.push(LedPartition {
-                topic_id: *id,
-                partition: partition.index,
-                term: group.leadership().term,
-                messages: now.end_offset.saturating_sub(now.log_start_offset).saturating_sub(now.deleted),
-                bytes: now.bytes,
-                stuck_sagas: broker.sagas.stuck_in(group.id()) as u64,
-                cleanup: broker.cluster.cleanup.of(&group, &map, broker.cluster.env.wall_clock_ms()),
-                growth: earlier.map(|earlier| now.end_offset.saturating_sub(*earlier)),
-            });
+            report.partitions.push(partition_report(broker, &map, partition, &group, baseline.as_deref()));
         }
     }
+
     let mut pairs = Vec::new();
     for id in &request.subscription_ids {
         report.subscription_rates.extend(rates.subscriptions.remove_entry(id));
@@ -56,6 +47,7 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
         .buffered(PEER_CALLS_AT_ONCE)
         .collect()
         .await;
+
     if request.with_groups {
         let (groups, omitted) =
             Box::pin(consumer_groups::behind(&broker.cluster, broker.kafka.coordinators.led())).await;
@@ -66,6 +58,7 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
         report.reached_shares = reached.map(|(caller, limit)| ReachedShare { caller, limit }).collect();
         report.omitted_series = (omitted + delivery::dispatch::metrics::omitted(&broker.cluster)) as u64;
     }
+
     if request.with_metrics {
         report.metrics = Some(broker.with_uptime(broker.render_node_metrics()));
         report.earlier_metrics = baseline.map(|baseline| baseline.metrics.clone());
@@ -75,6 +68,27 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
         report.time_zone_version = time_zone_version();
     }
     report
+}
+
+fn partition_report(
+    broker: &Broker,
+    map: &ClusterMap,
+    partition: PartitionId,
+    group: &RaftGroup,
+    baseline: Option<&Baseline>,
+) -> LedPartition {
+    let now = offsets(group);
+    let earlier = baseline.and_then(|baseline| baseline.end_offsets.get(&group.id()));
+    LedPartition {
+        topic_id: partition.topic.get(),
+        partition: partition.index,
+        term: group.leadership().term,
+        messages: now.end_offset.saturating_sub(now.log_start_offset).saturating_sub(now.deleted),
+        bytes: now.bytes,
+        stuck_sagas: broker.sagas.stuck_in(group.id()) as u64,
+        cleanup: broker.cluster.cleanup.of(group, map, broker.cluster.env.wall_clock_ms()),
+        growth: earlier.map(|earlier| now.end_offset.saturating_sub(*earlier)),
+    }
 }
 
 /// The partitions of a topic that this node leads with a quorum.

@@ -110,7 +110,8 @@ impl Tracer<'_> {
     /// wasn't kept, or if the deadline has passed.
     pub(super) fn copies(
         &self,
-        (info, position): (&SubscriptionInfo, Position),
+        info: &SubscriptionInfo,
+        position: Position,
         record: &Record,
         history: &History,
         commits: &Commits,

@@ -63,7 +63,8 @@ impl Worker {
         transport: &Arc<dyn Transport>,
         requests: Arc<SlotHolder>,
         subscription: &Arc<SubscriptionInfo>,
-        (url, push): (Url, Push),
+        url: Url,
+        push: Push,
     ) -> Arc<Self> {
         Arc::new(Self {
             counters: broker.cluster.metrics.deliveries.push_requests(subscription.name.as_str()),
@@ -193,10 +194,26 @@ impl Worker {
         };
         drop(permit);
         counter.inc();
-        let action = match error {
+
+        let action = self.action_after_request(error, is_throttled, &subscription, topic.as_str(), &delivery);
+        // If this fails, the message is redelivered.
+        self.settle(&action, delivery.ack_id).await;
+    }
+
+    /// Chooses how to settle a posted message, and counts a successful post in the topic's metrics. A request that the
+    /// endpoint has throttled isn't a failed attempt.
+    fn action_after_request(
+        &self,
+        error: Option<String>,
+        is_throttled: bool,
+        subscription: &SubscriptionInfo,
+        topic: &str,
+        delivery: &Delivery,
+    ) -> AckAction {
+        match error {
             None => {
                 let bytes = crate::delivery::dispatch::content_bytes(&delivery.record) as u64;
-                self.broker.cluster.metrics.count_out(topic.as_str(), 1, bytes);
+                self.broker.cluster.metrics.count_out(topic, 1, bytes);
                 AckAction::Ack
             }
             Some(_) if is_throttled => AckAction::Nack(Return::Untouched),
@@ -205,9 +222,7 @@ impl Worker {
                 let pause_ms = (subscription.retry == RetryPolicy::Immediate).then(backoff);
                 AckAction::Nack(Return::Failed { pause_ms, error: limited_error(error) })
             }
-        };
-        // If this fails, the message is redelivered.
-        self.settle(&action, delivery.ack_id).await;
+        }
     }
 
     /// Returns whether the action took effect.

@@ -66,7 +66,7 @@ impl Session {
             }
 
             let counts = match &event {
-                SagaEvent::Failed(error) => self.counts_failure((&request.bus, &token), &stored, error, deadline).await,
+                SagaEvent::Failed(error) => self.counts_failure(&request.bus, &token, &stored, error, deadline).await,
                 _ => true,
             };
             let stored_event = if counts { event.clone() } else { SagaEvent::Released };

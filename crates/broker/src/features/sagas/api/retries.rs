@@ -32,7 +32,8 @@ impl Session {
     /// unless the dispatcher defers it, so also if no answer comes, as after a change of leader.
     pub(super) async fn counts_failure(
         &self,
-        (bus, token): (&str, &Token<'_>),
+        bus: &str,
+        token: &Token<'_>,
         stored: &StoredState,
         error: &str,
         deadline: Deadline,

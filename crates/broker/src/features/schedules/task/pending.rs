@@ -40,7 +40,8 @@ impl Pending {
     /// `stored` and `details` are the schedule's progress in its partition.
     pub(super) fn of(
         named: &Named,
-        (stored, details): (ScheduleProgress, ProgressDetails),
+        stored: ScheduleProgress,
+        details: ProgressDetails,
         periods: &[EndedPeriod],
         now_ms: u64,
     ) -> Result<Option<Self>, ApiError> {
@@ -159,7 +160,7 @@ mod tests {
             let named: Named = ("report".parse().unwrap(), Arc::new(schedule));
             let mut published = Vec::new();
             loop {
-                let pending = Pending::of(&named, (self.progress, self.details), periods, now_ms).unwrap();
+                let pending = Pending::of(&named, self.progress, self.details, periods, now_ms).unwrap();
                 let Some(pending) = pending.filter(|it| it.first_ms() <= now_ms) else { return published };
                 let next = pending.advance(now_ms);
                 published.extend(next.published);

@@ -7,9 +7,10 @@ use futures::TryStreamExt;
 use quorate_consensus::RaftGroup;
 use quorate_model::access::AccessMode;
 use quorate_model::level::SCHEDULE_DETAILS_LEVEL;
+use quorate_model::meta::schedules::Schedule;
 use quorate_model::partition::Payload;
 use quorate_model::partition::schedules::{DetailsBySchedule, ProgressChange, ScheduleStep};
-use quorate_model::{ClusterMap, GroupId, PartitionCommand, PartitionId, Reason, Record, Reply};
+use quorate_model::{ClusterMap, GroupId, PartitionCommand, PartitionId, Reason, Record, Reply, ScheduleName};
 
 use super::pending::{Advance, Pending};
 use crate::access::caller::Caller;
@@ -69,8 +70,8 @@ pub(super) async fn visit(broker: &Broker, Visit { group, partition, schedules }
     let map = broker.cluster.map.current();
     let mut results = Vec::new();
     let mut pending = Vec::new();
-    for (named, stored) in schedules.into_iter().zip(progresses) {
-        match Pending::of(&named, stored, map.ended_periods(&named.0), now_ms) {
+    for (named, (stored, details)) in schedules.into_iter().zip(progresses) {
+        match Pending::of(&named, stored, details, map.ended_periods(&named.0), now_ms) {
             Ok(Some(next)) => match next.first_ms() {
                 first_ms if first_ms <= now_ms => pending.push(next),
                 first_ms => results.push(visited(named, first_ms)),
@@ -89,7 +90,7 @@ pub(super) async fn visit(broker: &Broker, Visit { group, partition, schedules }
     }
     if !pending.is_empty() {
         let names = Vec::from_iter(pending.iter().map(|it| it.named.clone()));
-        match Box::pin(publish(broker, (&group, partition), seen, pending)).await {
+        match Box::pin(publish(broker, &group, partition, seen, pending)).await {
             Ok(more) => results.extend(more),
             Err(error) => {
                 let now_ms = broker.cluster.env.wall_clock_ms();
@@ -103,7 +104,8 @@ pub(super) async fn visit(broker: &Broker, Visit { group, partition, schedules }
 /// Commits one step. A schedule that doesn't fit into it has no result, and so stays due.
 async fn publish(
     broker: &Broker,
-    (group, id): (&RaftGroup, PartitionId),
+    group: &RaftGroup,
+    id: PartitionId,
     seen: u64,
     mut pending: Vec<Pending>,
 ) -> Result<Vec<Visited>, ApiError> {
@@ -125,8 +127,17 @@ async fn publish(
         return Err(ApiError::no_leader(&partition.label()));
     }
 
-    let (changes, details, records) = Default::default();
-    let mut step = Step { broker, map, partition, now_ms, changes, details, records, bytes: 0, missed: 0 };
+    let mut step = Step {
+        broker,
+        map,
+        partition,
+        now_ms,
+        changes: Vec::new(),
+        details: DetailsBySchedule::new(),
+        records: Vec::new(),
+        bytes: 0,
+        missed: 0,
+    };
     let mut results = Vec::new();
     let mut included = Vec::new();
     for pending in pending {
@@ -190,7 +201,7 @@ impl Step<'_> {
             return Err(ApiError::new(Reason::PermissionDenied, revoked.to_string()));
         }
         let Advance { published, progress, details, wake_ms } = pending.advance(self.now_ms);
-        self.append(&pending.named, &published).await?;
+        self.append(name, schedule, &published).await?;
 
         let position = u32::try_from(self.records.len().saturating_sub(1)).unwrap_or(u32::MAX);
         let appended = published.last().map(|planned_ms| (*planned_ms, position));
@@ -204,7 +215,7 @@ impl Step<'_> {
 
     /// Builds the messages for the `planned` times, and adds them to the step. They must pass the topic's rules, and
     /// are charged to the quotas of the schedule's owner.
-    async fn append(&mut self, (name, schedule): &Named, planned: &[u64]) -> Result<(), ApiError> {
+    async fn append(&mut self, name: &ScheduleName, schedule: &Schedule, planned: &[u64]) -> Result<(), ApiError> {
         let owner = schedule.owner.as_ref().map(|owner| &owner.caller);
         let publisher = owner.filter(|_| self.map.access.mode != AccessMode::Open).map(|it| Arc::from(it.to_string()));
         let message = |planned_ms: &u64| Record {

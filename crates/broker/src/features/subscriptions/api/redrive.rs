@@ -188,6 +188,7 @@ impl RedriveCall<'_> {
         if found.is_empty() {
             return Ok(unread.map(|next| next..end));
         }
+
         let detail = format!("{} dead letters of {}", found.len(), partition.label());
         self.session.audit("subscriptions.redrive", self.subscription.name.as_str(), detail, deadline).await?;
         let mut by_source: BTreeMap<u32, Vec<Letter>> = BTreeMap::new();
@@ -198,10 +199,12 @@ impl RedriveCall<'_> {
             outcome.redriven.extend(redriven);
             outcome.unavailable.extend(unavailable);
         }
+
         // The letters are marked only after their redrive. If the call fails in between, the next call finds them
         // again, and the source partitions recognise the letters that they have already redriven.
         let redriven = found.iter().filter(|it| outcome.redriven.contains(&it.letter.id));
         self.marks.add(partition, redriven.map(|it| it.position).collect(), deadline).await?;
+
         let is_done =
             |it: &&FoundLetter| outcome.redriven.contains(&it.letter.id) || outcome.unavailable.contains(&it.letter.id);
         let unavailable = found.iter().take_while(is_done).filter(|it| outcome.unavailable.contains(&it.letter.id));

@@ -51,12 +51,8 @@ impl Session {
             let expected = "either a snapshot, or position and partitions";
             return Err(ApiError::invalid(Reason::InvalidArgument, "snapshot", &"<bytes>", expected));
         } else {
-            restores(
-                all,
-                self.cluster.map.current().subscriptions_of(info.topic).len(),
-                (subscription, request),
-                &snapshot,
-            )?
+            let subscriptions = self.cluster.map.current().subscriptions_of(info.topic).len();
+            restores(all, subscriptions, subscription, request, &snapshot)?
         };
 
         self.audit("subscriptions.seek", name.as_str(), described(&commands), deadline).await?;

@@ -79,7 +79,8 @@ impl Session {
 pub(super) fn restores(
     all: Vec<Partition>,
     subscriptions: usize,
-    (subscription, request): (SubscriptionId, u64),
+    subscription: SubscriptionId,
+    request: u64,
     snapshot: &Bytes,
 ) -> Result<Vec<(Partition, PartitionCommand)>, ApiError> {
     let invalid = |value: &dyn std::fmt::Display| {
@@ -143,7 +144,7 @@ mod tests {
             Partition { count: 1, id, group: GroupId::new(1), replicas: Vec::new(), topic, max_message_bytes: 1 };
         let back = |intervals| {
             let snapshot = scattered(id, intervals);
-            restores(vec![partition.clone()], 1_000, (SubscriptionId::new(7), 1), &snapshot).map(|moves| moves.len())
+            restores(vec![partition.clone()], 1_000, SubscriptionId::new(7), 1, &snapshot).map(|moves| moves.len())
         };
         assert_eq!(back(60).expect("it is the limit"), 1);
         let refused = back(61).expect_err("it is beyond the limit");
