@@ -240,7 +240,12 @@ impl Stream {
             Some(Wire::AckRanges(acks)) => {
                 if !self.takes_ranges {
                     let expected = "none, because `open.ranges` and `open.has_store` weren't both set";
-                    return Err(ApiError::invalid(Reason::InvalidArgument, "ack_ranges", &acks.ranges.len(), expected));
+                    return Err(ApiError::invalid_length(
+                        Reason::InvalidArgument,
+                        "ack_ranges",
+                        acks.ranges.len(),
+                        expected,
+                    ));
                 }
                 ack_ranges::check_count(&acks.ranges)?;
                 self.settle(&AckAction::Ack, acks.ranges).await;

@@ -287,7 +287,9 @@ async fn invalid_delivery_requests_report_the_cause() {
     }
     let nack = v1::Nack { ack_ids: vec!["x".to_owned()], error: "e".repeat(513), ..Default::default() };
     let request = v1::NackRequest { subscription: "billing".to_owned(), nack: Some(nack) };
-    let (_, _, facts) = refusal(&client.nack(request).await.unwrap_err());
+    let refused = client.nack(request).await.unwrap_err();
+    assert_eq!(refused.message(), "nack.error: a length of 513 isn't accepted; expected at most 512 bytes");
+    let (_, _, facts) = refusal(&refused);
     assert_eq!((facts["field"].as_str(), facts["value"].as_str()), ("nack.error", "513"));
     let request = v1::AcknowledgeRequest { subscription: "billing".to_owned(), ack_ids: vec![] };
     let (_, _, facts) = refusal(&client.acknowledge(request).await.unwrap_err());

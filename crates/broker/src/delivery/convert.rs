@@ -185,7 +185,7 @@ impl AckRequest {
                 let bytes = nack.error.len();
                 if bytes > RETURN_ERROR_BYTES_MAX {
                     let expected = format!("at most {RETURN_ERROR_BYTES_MAX} bytes");
-                    return Err(ApiError::invalid(Reason::InvalidArgument, "nack.error", &bytes, &expected));
+                    return Err(ApiError::invalid_length(Reason::InvalidArgument, "nack.error", bytes, &expected));
                 }
                 if nack.dead_letter {
                     return Ok((AckAction::Nack(Return::DeadLetter { error: nack.error }), nack.ack_ids));
@@ -208,7 +208,7 @@ impl AckRequest {
 pub fn check_count(ack_ids: &[String]) -> Result<(), ApiError> {
     if ack_ids.is_empty() || ack_ids.len() > ACK_IDS_MAX {
         let expected = format!("1 to {ACK_IDS_MAX} of them");
-        return Err(ApiError::invalid(Reason::InvalidArgument, "ack_ids", &ack_ids.len(), &expected));
+        return Err(ApiError::invalid_length(Reason::InvalidArgument, "ack_ids", ack_ids.len(), &expected));
     }
     Ok(())
 }

@@ -107,7 +107,7 @@ impl Session {
         check_key(&key)?;
         if key.len() + change.data.len() > TRANSACTION_DATA_BYTES {
             let expected = format!("at most {TRANSACTION_DATA_BYTES} bytes together with the key");
-            return Err(ApiError::invalid(Reason::MessageTooLarge, "value", &change.data.len(), &expected));
+            return Err(ApiError::invalid_length(Reason::MessageTooLarge, "value", change.data.len(), &expected));
         }
         if !["", ANY_VERSION, NO_VERSION].contains(&expected.as_str()) && MessageId::parse(&expected).is_err() {
             let valid = "a revision, `none` or `any`";

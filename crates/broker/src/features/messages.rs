@@ -85,7 +85,7 @@ impl Session {
         let texts = request.message_ids;
         if !(1..=DELETIONS_MAX).contains(&texts.len()) {
             let expected = format!("1 to {DELETIONS_MAX} ids");
-            return Err(ApiError::invalid(Reason::InvalidArgument, "message_ids", &texts.len(), &expected)
+            return Err(ApiError::invalid_length(Reason::InvalidArgument, "message_ids", texts.len(), &expected)
                 .with("limit", &DELETIONS_MAX));
         }
 

@@ -45,11 +45,11 @@ impl Session {
             request;
         if !(1..=TRANSACTION_MESSAGES_MAX).contains(&events.len()) {
             let expected = format!("1 to {TRANSACTION_MESSAGES_MAX}");
-            return Err(ApiError::invalid(Reason::InvalidArgument, "events", &events.len(), &expected));
+            return Err(ApiError::invalid_length(Reason::InvalidArgument, "events", events.len(), &expected));
         }
         if request_id.len() > REQUEST_ID_BYTES {
             let expected = format!("at most {REQUEST_ID_BYTES} bytes");
-            return Err(ApiError::invalid(Reason::InvalidArgument, "request_id", &request_id.len(), &expected));
+            return Err(ApiError::invalid_length(Reason::InvalidArgument, "request_id", request_id.len(), &expected));
         }
         let stream = Stream::find(self, &topic, &key).await?;
         let expected = match expected_version.as_str() {

@@ -224,6 +224,12 @@ impl ApiError {
             .with("expected", &expected)
     }
 
+    /// A text or a list in a request is too long or too short. The metadata `value` has its length.
+    pub fn invalid_length(reason: Reason, field: &str, length: usize, expected: &str) -> Self {
+        let message = format!("{field}: a length of {length} isn't accepted; expected {expected}");
+        Self { message, ..Self::invalid(reason, field, &length, expected) }
+    }
+
     /// A required field is missing.
     pub fn missing(field: &str) -> Self {
         Self::new(Reason::InvalidArgument, format!("{field}: required")).with("field", &field)

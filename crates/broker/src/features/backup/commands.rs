@@ -81,7 +81,7 @@ pub(super) fn of(
 fn check_counts(batches: &[v1::ExportedBatch]) -> Result<(), ApiError> {
     if batches.len() > IMPORT_BATCHES_MAX {
         let expected = format!("at most {IMPORT_BATCHES_MAX}");
-        return Err(ApiError::invalid(Reason::InvalidArgument, "batches", &batches.len(), &expected));
+        return Err(ApiError::invalid_length(Reason::InvalidArgument, "batches", batches.len(), &expected));
     }
 
     // Blocks have a limit of their own, because each may decompress to many times its size.

@@ -54,7 +54,7 @@ impl Session {
         let time_ms = self.now_ms();
         if id.len() > REQUEST_ID_BYTES_MAX {
             let expected = format!("at most {REQUEST_ID_BYTES_MAX} bytes");
-            return Err(ApiError::invalid(Reason::InvalidArgument, "request_id", &id.len(), &expected));
+            return Err(ApiError::invalid_length(Reason::InvalidArgument, "request_id", id.len(), &expected));
         }
         let command = if id.is_empty() || self.cluster.router.groups().level() < REWRITE_KINDS_LEVEL {
             CleanupCommand::Erase { time_ms, every_ms, after: None }

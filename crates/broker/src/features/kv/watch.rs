@@ -113,7 +113,7 @@ fn checked(mut positions: Vec<WatchPosition>, topic: &TopicState) -> Result<Vec<
     positions.sort_by_key(|it| it.partition);
     if !positions.iter().map(|it| it.partition).eq(0..count) {
         let expected = format!("none, or one for each of the {count} partitions");
-        return Err(ApiError::invalid(Reason::InvalidArgument, "positions", &positions.len(), &expected));
+        return Err(ApiError::invalid_length(Reason::InvalidArgument, "positions", positions.len(), &expected));
     }
     Ok(positions.into_iter().map(Some).collect())
 }

@@ -175,7 +175,7 @@ impl Watcher {
     fn apply(&mut self, request: v1::WatchMessagesRequest) -> Result<(), ApiError> {
         if request.add.len() > BATCH_MAX {
             let expected = format!("at most {BATCH_MAX} watches");
-            return Err(ApiError::invalid(Reason::InvalidArgument, "add", &request.add.len(), &expected));
+            return Err(ApiError::invalid_length(Reason::InvalidArgument, "add", request.add.len(), &expected));
         }
 
         for watch in request.add {

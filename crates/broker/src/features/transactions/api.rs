@@ -38,21 +38,21 @@ fn check_request(request: &v1::CommitTransactionRequest) -> Result<(), ApiError>
     let count = request.messages.len();
     if count > TRANSACTION_MESSAGES_MAX || (count == 0 && request.ack_ids.is_empty()) {
         let expected = format!("1 to {TRANSACTION_MESSAGES_MAX}");
-        return Err(ApiError::invalid(Reason::InvalidArgument, "messages", &count, &expected)
+        return Err(ApiError::invalid_length(Reason::InvalidArgument, "messages", count, &expected)
             .with("limit", &TRANSACTION_MESSAGES_MAX));
     }
     if request.transaction_id.len() > REQUEST_ID_BYTES {
         let expected = format!("at most {REQUEST_ID_BYTES} bytes");
-        return Err(ApiError::invalid(
+        return Err(ApiError::invalid_length(
             Reason::InvalidArgument,
             "transaction_id",
-            &request.transaction_id.len(),
+            request.transaction_id.len(),
             &expected,
         ));
     }
     if request.hold.is_some() && !request.ack_ids.is_empty() {
         let expected = "none together with `hold`: discarding the half message would lose the deliveries";
-        return Err(ApiError::invalid(Reason::InvalidArgument, "ack_ids", &request.ack_ids.len(), expected));
+        return Err(ApiError::invalid_length(Reason::InvalidArgument, "ack_ids", request.ack_ids.len(), expected));
     }
     Ok(())
 }
@@ -142,7 +142,7 @@ impl Session {
         let Some(first) = ack_ids.first() else { return Ok(None) };
         if ack_ids.len() > ACK_IDS_MAX {
             let expected = format!("at most {ACK_IDS_MAX} of them");
-            return Err(ApiError::invalid(Reason::InvalidArgument, "ack_ids", &ack_ids.len(), &expected));
+            return Err(ApiError::invalid_length(Reason::InvalidArgument, "ack_ids", ack_ids.len(), &expected));
         }
         let subscription = self.cluster.subscription(subscription).await?;
         let parse = |text: &String| {

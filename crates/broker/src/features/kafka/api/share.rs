@@ -72,5 +72,5 @@ fn check_length(field: &str, text: &str, limit: usize) -> Result<(), ApiError> {
     if (1..=limit).contains(&text.len()) {
         return Ok(());
     }
-    Err(ApiError::invalid(Reason::InvalidArgument, field, &text.len(), &format!("1 to {limit} bytes")))
+    Err(ApiError::invalid_length(Reason::InvalidArgument, field, text.len(), &format!("1 to {limit} bytes")))
 }

@@ -51,7 +51,7 @@ impl Session {
     ) -> Result<Responses<v1::BatchSendRequestsResponse>, ApiError> {
         if !(1..=BATCHED_REQUESTS_MAX).contains(&requests.len()) {
             let expected = format!("1 to {BATCHED_REQUESTS_MAX}");
-            return Err(ApiError::invalid(Reason::InvalidArgument, "requests", &requests.len(), &expected)
+            return Err(ApiError::invalid_length(Reason::InvalidArgument, "requests", requests.len(), &expected)
                 .with("limit", &BATCHED_REQUESTS_MAX));
         }
 

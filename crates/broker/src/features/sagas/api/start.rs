@@ -171,7 +171,7 @@ fn trace(values: [String; 2]) -> Result<BTreeMap<String, String>, ApiError> {
     let attribute = |(name, value): (&str, String)| {
         if value.len() > ATTRIBUTE_VALUE_BYTES_MAX {
             let expected = format!("at most {ATTRIBUTE_VALUE_BYTES_MAX} bytes");
-            return Err(ApiError::invalid(Reason::InvalidArgument, name, &value.len(), &expected));
+            return Err(ApiError::invalid_length(Reason::InvalidArgument, name, value.len(), &expected));
         }
         Ok((name.to_owned(), value))
     };

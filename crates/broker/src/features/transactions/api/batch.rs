@@ -31,8 +31,13 @@ impl Session {
     ) -> Result<Responses<v1::BatchCommitTransactionsResponse>, ApiError> {
         if !(1..=BATCHED_TRANSACTIONS_MAX).contains(&transactions.len()) {
             let expected = format!("1 to {BATCHED_TRANSACTIONS_MAX}");
-            return Err(ApiError::invalid(Reason::InvalidArgument, "transactions", &transactions.len(), &expected)
-                .with("limit", &BATCHED_TRANSACTIONS_MAX));
+            return Err(ApiError::invalid_length(
+                Reason::InvalidArgument,
+                "transactions",
+                transactions.len(),
+                &expected,
+            )
+            .with("limit", &BATCHED_TRANSACTIONS_MAX));
         }
         let commit = |(index, transaction)| {
             let session = self.fork();
