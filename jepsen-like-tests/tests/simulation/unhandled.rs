@@ -86,6 +86,22 @@ fn a_queue_that_keeps_unhandled_jobs_counts_them_towards_its_limit() {
 }
 
 #[test]
+fn a_full_queue_names_the_subscription_that_is_behind_also_if_its_oldest_job_is_unhandled() {
+    simulate(10, async |scenario| {
+        queues(&scenario, None).create(limited(10)).await.unwrap();
+        subscribe(&scenario, "mail", Some("mail")).await;
+        scenario.publish("jobs", vec![Message::new("job").attribute("task", "print")]).await;
+        scenario.cleanup_until("jobs", |it| it.blocked_by == "unhandled").await;
+        unhandled_until(&scenario, "jobs", (1, 0)).await;
+
+        scenario.publish("jobs", vec![Message::new("job").attribute("task", "mail"); 10]).await;
+        let status = scenario.cleanup_until("jobs", |it| it.full && it.blocked_by == "subscription").await;
+        assert_eq!(status.blocker, "mail");
+        assert_eq!(status.unhandled.unwrap_or_default().first_offset, Some(0));
+    });
+}
+
+#[test]
 fn acknowledged_jobs_behind_a_scheduled_one_neither_count_nor_stay() {
     simulate(10, async |scenario| {
         queues(&scenario, Some(0)).create(limited(150)).await.unwrap();

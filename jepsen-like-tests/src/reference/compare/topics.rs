@@ -173,9 +173,18 @@ fn compare_unhandled(expected: Expected<'_>, shown: &pb::UnhandledStatus, it: &m
     }
 }
 
-/// The status names the reason for which a queue keeps its oldest message.
+/// The status names the reason for which a queue keeps its oldest message. A full queue in which unhandled jobs don't
+/// count towards the limit skips those, and names the reason for its oldest owed job.
 fn compare_blocker(expected: Expected<'_>, blocked_by: &str, blocker: &str, it: &mut Comparison<'_>) {
-    let Some((place, message)) = expected.messages().next() else { return };
+    let Some((mut place, mut message)) = expected.messages().next() else { return };
+    if expected.model.is_full(expected.name, expected.partition)
+        && expected.topic.settings.unhandled != Unhandled::Keep
+        && expected.model.keeper(expected.name, *place, message) == Some("unhandled")
+        && let Some(owed) = expected.oldest_owed()
+    {
+        (place, message) = owed;
+    }
+
     let reason = match expected.model.keeper(expected.name, *place, message) {
         Some("in a queue without a subscription") => "no_subscription",
         Some("owed") => "subscription",

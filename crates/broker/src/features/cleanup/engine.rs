@@ -55,6 +55,8 @@ pub(crate) struct Work {
     failure: Option<(String, Instant)>,
     /// The settled offset in the last period: no subscription or snapshot needs a message before it.
     pub(crate) settled: Option<Offset>,
+    /// The subscription, snapshot or transaction that needs the message at the settled offset.
+    pub(crate) needed_by: Option<Blocker>,
     /// The oldest message that stays, with the partition's numbers of seeks and of subscriptions when it was found. The
     /// offset is outdated once either number has changed.
     pub(crate) needed: Option<(Offset, u64, usize)>,
@@ -131,6 +133,18 @@ impl Work {
             limits.messages = self.exempt.counted.map(|it| it.messages).into_iter().chain(limits.messages).min();
         }
         if limits == QueueLimits::default() { limits } else { QueueLimits { exempt: self.exempt, ..limits } }
+    }
+
+    /// Makes a full queue name the subscription that is furthest behind, also if its oldest message is an unhandled
+    /// job. Unhandled jobs count towards the limits only with [`Unhandled::Keep`], so they can't have filled another
+    /// queue.
+    fn explain_fullness(&mut self, is_full: bool, unhandled: Unhandled) {
+        if !is_full || unhandled == Unhandled::Keep {
+            return;
+        }
+        if let (Some((blocker @ Blocker::Unhandled, _)), Some(needed_by)) = (&mut self.blocked, &self.needed_by) {
+            blocker.clone_from(needed_by);
+        }
     }
 
     /// Records the error of an attempt to rewrite the log. `None` clears the last error.
@@ -216,8 +230,10 @@ impl CleanupStatus {
         let cleanup = map.cleanup(topic.id);
         let requests = map.rewrite_requests(topic.id, group.id());
         let is_compacted = map.kafka_settings(topic.id).is_compacted();
-        let work = self.lock().get(&group.id()).cloned().unwrap_or_default();
+        let mut work = self.lock().get(&group.id()).cloned().unwrap_or_default();
         let full = work.limits(map, topic).reached(&group.progress().borrow(), 1).is_some();
+        work.explain_fullness(full, cleanup.unhandled);
+
         let Work { step, blocked, failure, settled, oldest, held_bytes, .. } = work;
         let is_rewriting = group.look(|machine| machine.rewrites().running.is_some())?;
 

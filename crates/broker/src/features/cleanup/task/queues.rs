@@ -222,6 +222,7 @@ impl LedPartition<'_> {
         let mut known = None;
         self.cluster.cleanup.update(self.group.id(), |work| {
             work.needed = Some(needed);
+            work.needed_by.clone_from(&settled.blocker);
             if work.settled.replace(settled.offset) == Some(settled.offset) {
                 known = Some(work.oldest);
             } else {
