@@ -222,6 +222,7 @@ async fn a_higher_replication_factor_counts_against_partitions_per_node_before_i
     let refused = topics.update_topic(resizing("films", "replication_factor", 2)).await.unwrap_err();
     let (_, reason, facts) = refusal(&refused);
     assert_eq!((reason.as_str(), facts["field"].as_str()), ("TOO_MANY_PARTITIONS", "replication_factor"));
+    assert!(refused.message().starts_with("replication_factor: 2 partitions with 2 replicas each"), "{refused:?}");
     cluster.stop().await;
 }
 

@@ -95,8 +95,8 @@ impl Session {
 
         let Growth { partitions, replication_factor, field, value, .. } = growth;
         let text = format!(
-            "partitions: {partitions} with {replication_factor} replicas each; the {nodes} nodes hold {held} replicas, \
-             and {SETTING} is {limit}"
+            "{field}: {partitions} partitions with {replication_factor} replicas each; the {nodes} nodes hold {held} \
+             replicas, and {SETTING} is {limit}"
         );
         let error = ApiError::new(Reason::TooManyPartitions, text).with("field", &field).with("value", &value);
         Err(error.with("limit_name", &SETTING).with("limit", &limit))
@@ -131,11 +131,12 @@ impl Session {
         let caller = caller_limit.caller();
         self.cluster.caller_limits.note_reached(caller, SETTING);
         let free = total - all;
+        let field = growth.field;
         let text = format!(
-            "partitions: {caller} would have {own} of the {total} replicas that {SETTING} allows, and leave {free} \
+            "{field}: {caller} would have {own} of the {total} replicas that {SETTING} allows, and leave {free} \
              free; a caller's share is three times what stays free"
         );
-        let error = ApiError::new(Reason::TooManyPartitions, text).with("field", &growth.field).with("caller", &caller);
+        let error = ApiError::new(Reason::TooManyPartitions, text).with("field", &field).with("caller", &caller);
         let limit = self.broker.partitions_per_node;
         Err(error.with("share_of", &SETTING).with("limit_name", &SETTING).with("limit", &limit))
     }
