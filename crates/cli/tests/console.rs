@@ -167,8 +167,6 @@ fn set_up_the_shop_key(browser: &Browser) -> Value {
 
 #[test]
 fn the_demo_has_traffic_dead_letters_and_a_stuck_saga_that_can_be_skipped() {
-    // The demo runs only in the foreground. This idle cluster holds a slot for it.
-    let _slot = Cluster::start(1);
     let user = User::new();
     let mut demo = Running(user.command(&["dev", "--nodes", "1", "--ephemeral", "--demo"]).spawn().unwrap());
     let saga = || user.run(&["saga", "get", "demo", "checkout-1", "-o", "json"]);

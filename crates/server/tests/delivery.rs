@@ -296,8 +296,6 @@ async fn invalid_delivery_requests_report_the_cause() {
     assert_eq!(facts["field"], "ack_ids");
     assert_eq!(acknowledge(&address, "billing", vec!["garbage".to_owned()]).await, [v1::Outcome::Invalid]);
     assert!(pull(&address, "billing", 1).await.is_empty(), "there is nothing to pull");
-    let waited = tokio::time::Instant::now();
-    assert!(waited.elapsed() < Duration::from_secs(1));
     cluster.stop().await;
 }
 
