@@ -132,11 +132,7 @@ pub(super) const ROWS: &[Row] = &[
     ),
     row(
         "trim-forgets-deletions",
-        test(
-            6,
-            "cli",
-            "replaced_copies::a_mirror_drops_a_deleted_message_but_keeps_those_that_only_retention_removed",
-        ),
+        test(6, "cli", "replaced_copies::a_mirror_drops_a_deleted_message_but_keeps_those_that_only_retention_removed"),
         "the copy has other messages",
         120,
     ),
