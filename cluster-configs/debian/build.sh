@@ -20,7 +20,8 @@ install -t "$root/DEBIAN" postinst prerm
 install -D /dev/null "$root/debian/control"
 libraries=$(cd "$root" && dpkg-shlibdeps -O "$root/usr/bin/quorate")
 rm -r "$root/debian"
-# glibc 2.34 took over the symbols of libpthread, so dpkg-shlibdeps asks for it even for a release's binary (ADR 0118).
+# glibc 2.34 took over the symbols of libpthread, so dpkg-shlibdeps asks for it even for a release's binary
+# (docs/design/builds.md).
 newest=$(readelf --version-info "$root/usr/bin/quorate" | grep -oE 'GLIBC_2\.[0-9]+' | sort -V | tail -n 1)
 if [ "${newest#GLIBC_2.}" -le 28 ]; then
     libraries=$(echo "$libraries" | sed 's/libc6 ([^)]*)/libc6 (>= 2.28)/')

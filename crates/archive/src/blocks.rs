@@ -1,5 +1,5 @@
 //! Handles the *blocks* among exported batches. A block holds the batches that a rewrite, such as a compaction, has
-//! kept of a range of offsets (ADR 0089). Backups and mirrors copy a block unchanged wherever they can.
+//! kept of a range of offsets (docs/design/rewrites.md). Backups and mirrors copy a block unchanged wherever they can.
 
 use std::ops::Range;
 

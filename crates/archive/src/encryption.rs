@@ -1,4 +1,5 @@
-//! Encrypted backups (ADR 0058). A master key encrypts the backup's data keys, which encrypt its files.
+//! Encrypted backups (docs/design/encryption.md). A master key encrypts the backup's data keys, which encrypt its
+//! files.
 //!
 //! ```text
 //! keys/TIME-ID   one data key, wrapped by a master key; two copies

@@ -1,4 +1,5 @@
-//! Placeholders: empty, deleted messages that stand for a gap in a cluster below feature level 4 (ADR 0046).
+//! Placeholders: empty, deleted messages that stand for a gap in a cluster below feature level 4
+//! (docs/design/copies.md).
 //!
 //! Placeholders carry the name of their gap, `CLUSTER/GROUP/OFFSET`: the partition to which the gap was written, and
 //! its first offset.

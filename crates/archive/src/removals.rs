@@ -1,4 +1,4 @@
-//! Decides whether the source has removed messages in a way that makes a copy wrong (ADR 0106).
+//! Decides whether the source has removed messages in a way that makes a copy wrong (docs/design/copies.md).
 //!
 //! A backup or a mirror first reads a partition's positions and log end, its *cut*, and copies the messages afterwards.
 //! Meanwhile queues, retention, compaction and erasure go on removing messages. These functions compare the `cut` with

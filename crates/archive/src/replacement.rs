@@ -1,4 +1,4 @@
-//! [`Replacement`]: replaces the log of a copy by the records that its source has now (ADR 0106).
+//! [`Replacement`]: replaces the log of a copy by the records that its source has now (docs/design/copies.md).
 //!
 //! A copy needs that if it may have records that its source has compacted away, or lack some that the source has kept.
 

@@ -1,4 +1,5 @@
-//! Writes a backup from the logs in data directories, for a cluster that has lost its majority (ADR 0048).
+//! Writes a backup from the logs in data directories, for a cluster that has lost its majority
+//! (docs/design/recovery.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

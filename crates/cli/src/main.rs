@@ -8,7 +8,7 @@ mod server_side;
 
 use std::process::ExitCode;
 
-/// Faster than the system's allocator for a node's many small allocations (ADR 0032).
+/// Faster than the system's allocator for a node's many small allocations (docs/design/raft.md).
 #[cfg(feature = "server")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

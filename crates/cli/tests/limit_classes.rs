@@ -1,4 +1,4 @@
-//! Every limit has a class that says why one caller can't use it up for the others (ADR 0094).
+//! Every limit has a class that says why one caller can't use it up for the others (docs/design/limits.md).
 
 #![allow(clippy::unwrap_used)]
 

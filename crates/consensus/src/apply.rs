@@ -1,11 +1,11 @@
 //! openraft's state machine over [`Machine`]: committed entries in, replies and index rows out.
 //!
 //! State lives in memory. Checkpoints go through the same FIFO writer as the log, so a durable checkpoint covers only
-//! durable entries (rule R1 of ADR 0002). A restart loads the newest checkpoint and replays the log after it. Applying
-//! is deterministic and writes idempotent rows, so the replay is safe.
+//! durable entries (rule R1 of docs/design/log.md). A restart loads the newest checkpoint and replays the log after it.
+//! Applying is deterministic and writes idempotent rows, so the replay is safe.
 //!
 //! A partition's snapshot is the checkpoint kept at the log start, not the newest one. A follower behind the log start
-//! receives that checkpoint and then the log (ADR 0011).
+//! receives that checkpoint and then the log (docs/design/retention.md).
 
 mod published;
 mod removals;

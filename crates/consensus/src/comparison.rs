@@ -1,4 +1,5 @@
-//! Compares the replicas of a group: first the digests of their log entries, then those of their states (ADR 0081).
+//! Compares the replicas of a group: first the digests of their log entries, then those of their states
+//! (docs/design/repair.md).
 //!
 //! Any replica can run a comparison, one step at a time. Nothing is kept between two steps, and nothing is computed
 //! when entries are written.

@@ -1,4 +1,4 @@
-//! Failure detection by node, not by group (ADR 0009).
+//! Failure detection by node, not by group (docs/design/failures.md).
 //!
 //! openraft's ticks are off, so an idle group costs nothing. Instead, each pair of nodes exchanges heartbeats. When a
 //! node is down, the groups that it led hold elections, a limited number at a time.

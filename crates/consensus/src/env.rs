@@ -1,6 +1,6 @@
 //! [`Env`] abstracts the network, disk and wall clock, so that the same node runs in production and in deterministic
-//! simulation (ADR 0003). Timers use `tokio::time`, which the simulation drives. Randomness uses `fastrand`, which the
-//! simulation seeds.
+//! simulation (docs/design/builds.md). Timers use `tokio::time`, which the simulation drives. Randomness uses
+//! `fastrand`, which the simulation seeds.
 
 use std::collections::BTreeSet;
 use std::io;

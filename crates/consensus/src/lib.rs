@@ -1,7 +1,7 @@
 //! Raft groups on top of openraft. No openraft type is visible outside this crate.
 //!
 //! Each group replicates a [`quorate_model::Machine`]: one per partition, and one for the cluster's metadata. The Raft
-//! log *is* the message store; applying an entry only updates metadata (ADR 0002).
+//! log *is* the message store; applying an entry only updates metadata (docs/design/log.md).
 //!
 //! - [`admission`]: limits on the commands that wait for a quorum or for the disk.
 //! - `cluster_time`: a wall clock that is correct as long as a majority of the nodes' clocks are.

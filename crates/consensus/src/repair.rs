@@ -1,5 +1,5 @@
-//! Repair between replicas (ADR 0041): fetches copies of unreadable log entries, and verifies the other replicas of a
-//! group before one is deleted. Both work without a leader or a quorum.
+//! Repair between replicas (docs/design/repair.md): fetches copies of unreadable log entries, and verifies the other
+//! replicas of a group before one is deleted. Both work without a leader or a quorum.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

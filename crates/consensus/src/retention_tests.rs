@@ -233,7 +233,7 @@ async fn a_restart_applies_only_what_follows_its_checkpoint() {
     assert!(again <= now.unwrap() - before.unwrap(), "{again} entries were applied from {before:?} to {now:?}");
 }
 
-/// Rule R6 of ADR 0011: a snapshot that isn't due, or whose checkpoint is lost, must not stop the group.
+/// Rule R6 of docs/design/log.md: a snapshot that isn't due, or whose checkpoint is lost, must not stop the group.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_that_cannot_be_built_does_not_stop_the_group() {
     let cluster = Cluster::start().await;
@@ -355,7 +355,7 @@ async fn one_replica(storage: &Storage, entries: u64) -> (RaftLog, StateStore) {
     (log, StateStore::new(storage, REPLICA))
 }
 
-/// Rules R2 and R3 of ADR 0011: purges stop at the state machine's limit, and Raft can't read purged entries.
+/// Rules R2 and R3 of docs/design/log.md: purges stop at the state machine's limit, and Raft can't read purged entries.
 #[tokio::test]
 async fn the_log_store_refuses_to_purge_beyond_the_snapshot() {
     let storage = SimDisk::new(|| Duration::ZERO).open(Path::new("simulated")).unwrap();
@@ -376,7 +376,7 @@ async fn the_log_store_refuses_to_purge_beyond_the_snapshot() {
     assert!(left.iter().all(|entry| matches!(entry.payload, EntryPayload::Blank)));
 }
 
-/// Rule R4 of ADR 0011: a purged log doesn't open without the checkpoint at its purge point.
+/// Rule R4 of docs/design/log.md: a purged log doesn't open without the checkpoint at its purge point.
 #[tokio::test]
 async fn a_purged_log_is_opened_only_with_its_checkpoint() {
     let storage = SimDisk::new(|| Duration::ZERO).open(Path::new("simulated")).unwrap();

@@ -1,8 +1,8 @@
 //! openraft's runtime: tokio, with three differences.
 //!
-//! Randomness comes from `fastrand`, whose per-thread generator the simulation seeds (ADR 0003). The channels are
-//! smaller than tokio's, which saves cache misses with many groups (ADR 0032). The tasks spawned at a group's start are
-//! recorded, so that the supervisor can abort a hung group.
+//! Randomness comes from `fastrand`, whose per-thread generator the simulation seeds (docs/design/builds.md). The
+//! channels are smaller than tokio's, which saves cache misses with many groups (docs/design/raft.md). The tasks
+//! spawned at a group's start are recorded, so that the supervisor can abort a hung group.
 
 pub(crate) mod queue;
 pub(crate) mod watch;

@@ -38,8 +38,8 @@ pub(crate) fn metadata_config(partitions: &Config) -> Config {
 // A snapshot is sent as one message.
 const _: () = assert!(CHECKPOINT_BYTES_MAX + (1 << 20) <= FRAME_BYTES_MAX);
 
-/// How far the log may be purged (rule R2 of ADR 0002). A purge beyond it is a bug, and would delete records that
-/// retention has not trimmed.
+/// How far the log may be purged (rule R2 of docs/design/log.md). A purge beyond it is a bug, and would delete records
+/// that retention has not trimmed.
 #[derive(Default)]
 pub(crate) struct PurgeLimit {
     point: Mutex<Option<PurgePoint>>,

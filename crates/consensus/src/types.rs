@@ -19,7 +19,7 @@ openraft::declare_raft_types!(
 );
 
 /// Allows one leader per term, as in the Raft paper, so terms alone order leaders. openraft's default id allows several
-/// (ADR 0014).
+/// (docs/design/raft.md).
 pub(crate) type LeaderId = openraft::vote::leader_id_std::LeaderId<u64, u64>;
 pub(crate) type LogId = openraft::alias::LogIdOf<Types>;
 pub(crate) type Vote = openraft::alias::VoteOf<Types>;

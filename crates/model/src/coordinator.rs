@@ -2,7 +2,7 @@
 //!
 //! It is a part of the state machine of each partition of [`GROUPS_TOPIC`]. Those partitions hold no records. A group
 //! or transactional id belongs to the partition that [`partition_of`] names, and that partition's leader is its
-//! coordinator (ADR 0075).
+//! coordinator (docs/design/kafka-groups.md).
 //!
 //! | module | what it holds |
 //! |---|---|

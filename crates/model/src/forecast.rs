@@ -1,4 +1,5 @@
-//! Forecasts from samples: when a backlog is gone or loses messages, and when a disk is full (ADR 0085).
+//! Forecasts from samples: when a backlog is gone or loses messages, and when a disk is full
+//! (docs/design/diagnosis.md).
 
 mod backlog;
 mod disk;

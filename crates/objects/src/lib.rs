@@ -1,4 +1,5 @@
-//! [`Objects`]: the one client for directories and buckets. Backups, ledgers, blobs and the tier use it (ADR 0087).
+//! [`Objects`]: the one client for directories and buckets. Backups, ledgers, blobs and the tier use it
+//! (docs/design/tier.md).
 
 mod bucket;
 mod clients;

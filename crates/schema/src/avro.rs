@@ -1,5 +1,5 @@
 //! Checks Avro's binary and JSON encodings with limited depth and work. Checking builds no values from binary data
-//! (ADR 0029).
+//! (docs/design/schemas.md).
 
 mod json;
 mod resolution;

@@ -1,4 +1,5 @@
-//! Reads the data directories of stopped nodes, to rescue a cluster that has lost its majority (ADR 0048).
+//! Reads the data directories of stopped nodes, to rescue a cluster that has lost its majority
+//! (docs/design/recovery.md).
 //!
 //! Each directory is copied first, because opening a database changes it. No Raft group is started.
 

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 /// A runtime whose tasks run in the background.
 pub(crate) enum Workers {
     Several(Runtime),
-    /// The single-threaded scheduler, which takes less processor time for each call (ADR 0099).
+    /// The single-threaded scheduler, which takes less processor time for each call (docs/design/publishing.md).
     One {
         handle: Handle,
         stop: oneshot::Sender<()>,

@@ -1,6 +1,6 @@
-//! The index of blocks (ADR 0089). A *rewrite*, such as a compaction, copies the records that it keeps into new log
-//! entries, called *blocks*. Imports bring blocks too. This index says which log entry has the copy of an offset's
-//! record, and which offsets have no record.
+//! The index of blocks (docs/design/rewrites.md). A *rewrite*, such as a compaction, copies the records that it keeps
+//! into new log entries, called *blocks*. Imports bring blocks too. This index says which log entry has the copy of an
+//! offset's record, and which offsets have no record.
 //!
 //! Each replica builds the index while it applies the log, keeps it in memory, and stores a row for each block. A
 //! record takes at most two bytes of memory if the offsets of its neighbours are near.

@@ -1,4 +1,4 @@
-//! [`BackgroundBudget`]: the share of a node's time that its background work may take (ADR 0113).
+//! [`BackgroundBudget`]: the share of a node's time that its background work may take (docs/design/background-work.md).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -1,5 +1,5 @@
 //! Diverged copies: the old rows of a replica whose state differed from that of the other replicas of its Raft group
-//! (ADR 0080).
+//! (docs/design/recovery.md).
 //!
 //! The replica's log and state move to a replica id of their own, where only a salvage reads them. They move in small
 //! steps, so the move needs no free space for a second copy, and continues after a restart. Only the operator deletes a

@@ -1,5 +1,6 @@
-//! Encryption at rest (ADR 0058). Values are encrypted before they are enqueued, and decrypted after they are read. The
-//! journal, RocksDB, garbage collection and the scrubber see only ciphertext. Other nodes get plaintext entries.
+//! Encryption at rest (docs/design/encryption.md). Values are encrypted before they are enqueued, and decrypted after
+//! they are read. The journal, RocksDB, garbage collection and the scrubber see only ciphertext. Other nodes get
+//! plaintext entries.
 //!
 //! ```text
 //!   storage.key_file ── master key ──▶ DIR/keys ── data keys ──▶ values of rows

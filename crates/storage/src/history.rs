@@ -1,4 +1,5 @@
-//! Recognises a data directory that was restored from an older copy, such as a volume snapshot (ADR 0040).
+//! Recognises a data directory that was restored from an older copy, such as a volume snapshot
+//! (docs/design/membership.md).
 //!
 //! Every start of the node begins a *run* with a random id. The node reports its run and its last synced commit to its
 //! peers, which store them and send them back when they connect. The node's own history must contain that position.

@@ -1,4 +1,4 @@
-//! [`Stagger`]: a node's offset in the cycles of background work (ADR 0113).
+//! [`Stagger`]: a node's offset in the cycles of background work (docs/design/background-work.md).
 //!
 //! Replicas store the same bytes at the same time, so they would also flush, collect and scrub at the same time.
 //! A quorum hides one slow replica, but not all of them.

@@ -1,4 +1,4 @@
-//! Gives all development builds the same features, so that they share their compiled crates (ADR 0079).
+//! Gives all development builds the same features, so that they share their compiled crates (docs/design/builds.md).
 
 use crate::steps::{Done, Failure, output};
 use crate::tidy;

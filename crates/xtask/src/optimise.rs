@@ -1,4 +1,5 @@
-//! `cargo xtask optimise`: the binary of a release, which is optimised with a profile of its own run (ADR 0115).
+//! `cargo xtask optimise`: the binary of a release, which is optimised with a profile of its own run
+//! (docs/design/builds.md).
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
 //! The C and C++ compilers of a release, from conda-forge. They link against an old glibc, and put the C++ library into
-//! the binary (ADR 0118).
+//! the binary (docs/design/builds.md).
 
 use std::env::consts::ARCH;
 use std::fs;

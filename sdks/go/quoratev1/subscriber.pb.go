@@ -1893,7 +1893,7 @@ type SubscribeRequest_Open struct {
 	// nacked on this stream.
 	HasStore bool `protobuf:"varint,4,opt,name=has_store,json=hasStore,proto3" json:"has_store,omitempty"`
 	// Asks for `delivery_ranges` and `settlement_ranges` instead of `deliveries` and `settlements`: they cost less per
-	// message. The client must derive the ack ids within a range (docs/adr/0034-delivery-ranges.md). Ignored without
+	// message. The client must derive the ack ids within a range (docs/design/delivery.md). Ignored without
 	// `has_store`, and by older nodes.
 	Ranges bool `protobuf:"varint,5,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	// Asks for `ended` when a partition has had no leader for 4 s. The client must open another stream for it. If

@@ -1,4 +1,4 @@
-//! Replaces the log of a copy before a sync would make it differ from its source (ADR 0106).
+//! Replaces the log of a copy before a sync would make it differ from its source (docs/design/copies.md).
 //!
 //! This file fetches the state of the copy and carries out the replacement. [`super::sync_plan`] decides whether one is
 //! needed.

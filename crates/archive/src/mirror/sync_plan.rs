@@ -1,4 +1,5 @@
-//! Decides whether a copy can take the positions of a sync as it is, or needs its log replaced first (ADR 0106).
+//! Decides whether a copy can take the positions of a sync as it is, or needs its log replaced first
+//! (docs/design/copies.md).
 //!
 //! The positions include the source's deleted offsets. They can make the copy differ from its source in two ways:
 //!

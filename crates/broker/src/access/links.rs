@@ -1,4 +1,4 @@
-//! Decides whether a snapshot or a schema binding has lost the grant that allowed it (ADR 0111).
+//! Decides whether a snapshot or a schema binding has lost the grant that allowed it (docs/design/access.md).
 //!
 //! Each is a *link* between two named resources: a snapshot reads a topic, and a topic reads a schema. The link lasts
 //! while some caller who manages the first resource may still read the second, so replacing a team's key doesn't end

@@ -1,5 +1,5 @@
 //! Keeps the queues before the disk and the peers short while a light publisher shares the node with a heavy one
-//! (ADR 0109).
+//! (docs/design/limits.md).
 //!
 //! A heavy publisher then gets a *window*, which limits its bytes in flight to a little more than its best rate needs
 //! at its best latency. More bytes would only wait in those queues, in front of the light publisher's batches.

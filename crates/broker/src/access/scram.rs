@@ -1,4 +1,5 @@
-//! The server's side of SCRAM (RFC 5802 and 7677) as Kafka speaks it: without channel binding or SASLprep (ADR 0097).
+//! The server's side of SCRAM (RFC 5802 and 7677) as Kafka speaks it: without channel binding or SASLprep
+//! (docs/design/access.md).
 
 use std::num::NonZeroU32;
 

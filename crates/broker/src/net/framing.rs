@@ -1,5 +1,5 @@
-//! Encodes and decodes the messages of streams (ADR 0110). tonic would keep each stream's buffer at the size of its
-//! largest message, which no budget counts.
+//! Encodes and decodes the messages of streams (docs/design/limits.md). tonic would keep each stream's buffer at the
+//! size of its largest message, which no budget counts.
 //!
 //! tonic still routes the call and handles its headers. The body bypasses it: it travels in an extension of the
 //! response, and the listener puts it back with [`attach_body`].

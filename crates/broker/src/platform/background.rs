@@ -1,4 +1,4 @@
-//! [`Background`]: the one way to run work that no request waits for (ADR 0103).
+//! [`Background`]: the one way to run work that no request waits for (docs/design/background-work.md).
 //!
 //! Each task has a name. A panic is logged and counted, and then restarts the task or stops the node. A task passes the
 //! result of each attempt to [`report`], and a failure that lasts becomes a warning, a metric and a finding.

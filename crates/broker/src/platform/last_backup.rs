@@ -1,4 +1,4 @@
-//! The record of the cluster's last backup, a document in the catalog (ADR 0049).
+//! The record of the cluster's last backup, a document in the catalog (docs/design/copies.md).
 
 use quorate_model::ClusterMap;
 use quorate_model::meta::catalog::Kind;

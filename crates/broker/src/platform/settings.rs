@@ -226,7 +226,7 @@ pub struct LimitsConfig {
 }
 
 /// The limits that one caller of a closed cluster may use up, because the operator has set them explicitly. Of every
-/// other limit, a part is kept free for other callers (ADR 0094).
+/// other limit, a part is kept free for other callers (docs/design/limits.md).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UnsharedLimits {
     /// `limits.requests`.

@@ -1,4 +1,4 @@
-//! Keeps one caller of a closed cluster from using up a limit of a node (ADR 0094).
+//! Keeps one caller of a closed cluster from using up a limit of a node (docs/design/limits.md).
 //!
 //! The code that enforces a limit counts its total use. This module counts how much of that each caller uses, and
 //! refuses a caller that already uses three times as much as is still free. That amount is called the caller's share.

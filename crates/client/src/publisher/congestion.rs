@@ -1,4 +1,5 @@
-//! Makes the batches of keyed messages larger when a publisher has many in flight to one node (ADR 0068).
+//! Makes the batches of keyed messages larger when a publisher has many in flight to one node
+//! (docs/design/publishing.md).
 //!
 //! Keys spread messages over all partitions. Without this, a busy publisher with many partitions sends nearly every
 //! message in a batch of its own, and each batch costs the cluster a log entry. Each stream is counted by itself, so a

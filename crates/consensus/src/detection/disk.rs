@@ -1,4 +1,4 @@
-//! Decides whether this node's disk is too slow to lead (ADR 0082).
+//! Decides whether this node's disk is too slow to lead (docs/design/failures.md).
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

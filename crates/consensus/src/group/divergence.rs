@@ -1,4 +1,4 @@
-//! Finds that this replica's log contradicts its leader's (ADR 0080).
+//! Finds that this replica's log contradicts its leader's (docs/design/recovery.md).
 //!
 //! Raft rules that out, unless a majority has lost entries, as after a restore from snapshots. openraft relies on it,
 //! and confirms any entry below its commit index without comparing it. So requests are checked before it gets them.

@@ -31,7 +31,7 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// then never counts as newer.
 const SKIPPED_TERMS: u64 = 10_000;
 
-/// A start on restored data: each group's first election waits for all voters (ADR 0080).
+/// A start on restored data: each group's first election waits for all voters (docs/design/recovery.md).
 pub(crate) struct Restore {
     /// The nodes in `cluster.waived_nodes`, for which the first elections don't wait.
     waived: BTreeSet<NodeId>,

@@ -1,7 +1,7 @@
 //! Delays the commit index that a leader sends to its followers.
 //!
 //! No publisher or subscriber waits for a follower to apply a partition's entries, so the leader sends the commit index
-//! later and less often (ADR 0035):
+//! later and less often (docs/design/raft.md):
 //! - After sending entries, a session waits for the next ones instead of announcing their commit in a request of its
 //!   own.
 //! - In a steady flow of small entries, only some requests raise the commit index. The follower then applies several

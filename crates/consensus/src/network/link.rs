@@ -61,7 +61,7 @@ struct State {
 
 enum Waiter {
     Call(oneshot::Sender<Envelope>),
-    /// Not tokio's channel, whose blocks of slots cost cache misses (ADR 0032).
+    /// Not tokio's channel, whose blocks of slots cost cache misses (docs/design/raft.md).
     Session(UnboundedSender<Envelope>),
 }
 

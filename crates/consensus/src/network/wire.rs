@@ -1,4 +1,5 @@
-//! The bytes of a peer stream: gRPC messages of the type [`Frame`], without a copy of large payloads (ADR 0114).
+//! The bytes of a peer stream: gRPC messages of the type [`Frame`], without a copy of large payloads
+//! (docs/design/raft.md).
 //!
 //! A large payload is a chunk of its own in the body, between the chunks with the fields around it. Together they are
 //! an ordinary protobuf encoding, which every release decodes.

@@ -1,5 +1,5 @@
-//! Passwords for SCRAM (ADR 0097). A password is listed among the secrets of a key, under a random hash. No API key has
-//! that hash, so the entry can't be used to authenticate without SCRAM.
+//! Passwords for SCRAM (docs/design/access.md). A password is listed among the secrets of a key, under a random hash.
+//! No API key has that hash, so the entry can't be used to authenticate without SCRAM.
 
 use std::collections::BTreeMap;
 use std::fmt;

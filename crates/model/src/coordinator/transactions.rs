@@ -1,5 +1,5 @@
-//! The coordinator's side of Kafka transactions (ADR 0077): transactional ids, and offsets that are committed in a
-//! transaction.
+//! The coordinator's side of Kafka transactions (docs/design/kafka-logs.md): transactional ids, and offsets that are
+//! committed in a transaction.
 //!
 //! ```text
 //!            Join               End, TimeOut or Init            Finished

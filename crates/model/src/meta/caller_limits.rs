@@ -1,4 +1,4 @@
-//! Keeps one caller of a closed cluster from filling the metadata (ADR 0094).
+//! Keeps one caller of a closed cluster from filling the metadata (docs/design/limits.md).
 //!
 //! A caller's *use* of a limit is what all resources take whose names it has the permission to create. Its *share* is
 //! the most that it may use. From [`SHARES_LEVEL`] on, each limit is a third higher, so that the share of a caller who

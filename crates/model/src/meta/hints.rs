@@ -1,6 +1,6 @@
 //! Hints: facts in the cluster map that affect only placement or efficiency. They are the partitions that an operator
-//! has moved (ADR 0095), the steps that the sagas of a message bus have used (ADR 0093), and the use of zones
-//! (ADR 0101). Backups and mirrors omit them.
+//! has moved (docs/design/placement.md), the steps that the sagas of a message bus have used (docs/design/sagas.md),
+//! and the use of zones (docs/design/placement.md). Backups and mirrors omit them.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The maps in which the metadata keeps its resources (ADR 0095).
+//! The maps in which the metadata keeps its resources (docs/design/cluster-map.md).
 //!
 //! Each change copies the metadata twice: to undo a command that exceeds a limit, and for the new cluster map. A copy
 //! of these maps shares their entries, so a change takes time only for the entries that it touches.

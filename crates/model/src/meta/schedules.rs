@@ -1,4 +1,5 @@
-//! The definitions of schedules. Their [progress](crate::partition::schedules) is in their partitions (ADR 0116).
+//! The definitions of schedules. Their [progress](crate::partition::schedules) is in their partitions
+//! (docs/design/schedules.md).
 
 mod periods;
 

@@ -1,5 +1,5 @@
-//! Skips ids after the end of the metadata log was lost (ADR 0080). Nodes and clients may still hold maps, replicas and
-//! subscriptions from that part of the log, which must not be taken for newer ones.
+//! Skips ids after the end of the metadata log was lost (docs/design/recovery.md). Nodes and clients may still hold
+//! maps, replicas and subscriptions from that part of the log, which must not be taken for newer ones.
 
 use super::{ClusterMap, MetaMachine, MetaReply};
 use crate::ids::{GroupId, ReplicaId, SubscriptionId, TopicId};

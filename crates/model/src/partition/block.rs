@@ -1,4 +1,5 @@
-//! [`Block`]: batches at their original offsets, with any gaps between them, in one log entry (ADR 0089).
+//! [`Block`]: batches at their original offsets, with any gaps between them, in one log entry
+//! (docs/design/rewrites.md).
 
 use std::ops::Range;
 

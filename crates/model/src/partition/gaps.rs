@@ -1,4 +1,4 @@
-//! Gaps: offsets that never get a record, because a restore or a promotion has skipped them (ADR 0046).
+//! Gaps: offsets that never get a record, because a restore or a promotion has skipped them (docs/design/copies.md).
 //!
 //! A gap is *pending* until a record follows it, so the log of a finished copy ends at its last record:
 //!

@@ -1,4 +1,5 @@
-//! Import into a partition: batches at their original offsets, and the positions of subscriptions (ADR 0030).
+//! Import into a partition: batches at their original offsets, and the positions of subscriptions
+//! (docs/design/copies.md).
 //!
 //! Producer state isn't imported. The log may be newer than the positions, so a remembered producer would make the next
 //! dead letters and outbox entries look like duplicates.

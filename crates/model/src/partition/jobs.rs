@@ -1,5 +1,5 @@
 //! Records which messages of a queue, or of its dead-letter topic, are handled. These messages are called *jobs*
-//! (ADR 0104).
+//! (docs/design/retention.md).
 //!
 //! An ack, a published dead letter, an expiry or a cancellation makes a message *handled*. A filter, a subscription's
 //! start or a seek only skips it. The leader *announces* the messages that aren't handled and that no subscription will

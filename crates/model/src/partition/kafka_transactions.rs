@@ -1,4 +1,4 @@
-//! Kafka transactions in a partition that they write to (ADR 0077).
+//! Kafka transactions in a partition that they write to (docs/design/kafka-logs.md).
 //!
 //! Their batches are appended at once. Readers stop at the *stable offset*, the first offset of the oldest open
 //! transaction, until the coordinator's [`TransactionEnd`] arrives. The end takes no offset.

@@ -1,5 +1,6 @@
 //! Forgets idle producers. The table of producers has no timestamps. So each expiry command stores a [`Mark`] with its
-//! time and the newest append. The next one forgets the producers that haven't appended since that mark (ADR 0093).
+//! time and the newest append. The next one forgets the producers that haven't appended since that mark
+//! (docs/design/publishing.md).
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Rewrites, which remove records from the middle of the log (ADR 0089).
+//! Rewrites, which remove records from the middle of the log (docs/design/rewrites.md).
 //!
 //! The leader copies the records that remain to the end of the Raft log, with their offsets. The older part of the Raft
 //! log is then purged. A rewrite's *generation* is the log index of its first entry.

@@ -1,4 +1,4 @@
-//! The progress of the [schedules](crate::meta::schedules) that publish to a partition (ADR 0116).
+//! The progress of the [schedules](crate::meta::schedules) that publish to a partition (docs/design/schedules.md).
 //!
 //! One log entry, a *step*, appends occurrences and moves the progress past them, so that each is published once. The
 //! leader decides what is due. Replicas only check that the leader had seen the previous step, and that its cluster map

@@ -2,7 +2,7 @@
 //!
 //! A message is *settled* once it needs no further delivery: it was acknowledged, skipped or dead-lettered. Only the
 //! leader knows which messages are in flight ([`deliver`]). After a failover, all unsettled messages are delivered,
-//! with the attempt counts recorded here (ADR 0015).
+//! with the attempt counts recorded here (docs/design/delivery.md).
 
 mod apply;
 mod backlog;

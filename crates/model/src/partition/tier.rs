@@ -1,4 +1,5 @@
-//! The part of a log that is in object storage (ADR 0100). The state machine keeps only a pointer to its manifest.
+//! The part of a log that is in object storage (docs/design/tier.md). The state machine keeps only a pointer to its
+//! manifest.
 //!
 //! ```text
 //! offsets   log start        local start      end of the manifest      end

@@ -1,5 +1,5 @@
 //! Remembers deletions after the log start has passed them. A mirror's or a backup's log may reach further back, and
-//! must still learn of them (ADR 0106).
+//! must still learn of them (docs/design/copies.md).
 
 use std::ops::Range;
 

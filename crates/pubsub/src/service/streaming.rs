@@ -184,7 +184,8 @@ impl Stream {
     }
 
     /// Estimates which deliveries the application has taken: the first, and one more for each lease that has ended.
-    /// When the stream ends, the remaining deliveries can be returned without counting a failed attempt (ADR 0054).
+    /// When the stream ends, the remaining deliveries can be returned without counting a failed attempt
+    /// (docs/design/front-ends.md).
     fn estimate_taken(&mut self, deliveries: &[Delivery], ended: u64) -> Result<()> {
         self.untaken.extend(deliveries.iter().map(|delivery| delivery.ack_id));
         self.takes += ended;

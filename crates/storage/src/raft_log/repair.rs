@@ -1,4 +1,4 @@
-//! Reads log entries from disk, and replaces an unreadable one by a peer's copy (ADR 0041).
+//! Reads log entries from disk, and replaces an unreadable one by a peer's copy (docs/design/repair.md).
 //!
 //! A copy is taken only if it is provably the same entry. No quorum is needed for any of these proofs:
 //! - The entry is committed both here and at the peer.

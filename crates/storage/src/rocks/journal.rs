@@ -12,7 +12,7 @@
 //! - A pointer is stored only after its bytes were synced.
 //! - A file is deleted only after a flush that left no pointer to it.
 //!
-//! `docs/adr/0031-journal.md` has the reasons, `docs/internals/data-layout.md` the formats.
+//! `docs/design/storage.md` has the reasons, `docs/internals/data-layout.md` the formats.
 
 mod collect;
 mod files;

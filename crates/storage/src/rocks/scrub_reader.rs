@@ -1,4 +1,4 @@
-//! Reads for the scrubber. They bypass the page cache, so they see the disk and evict nothing (ADR 0043).
+//! Reads for the scrubber. They bypass the page cache, so they see the disk and evict nothing (docs/design/repair.md).
 //!
 //! RocksDB chooses direct reads per database, not per read. So the scrubber opens the directory a second time,
 //! read-only. That *view* shows the rows that were flushed when it was opened. It serves only to confirm that rows are

@@ -1,5 +1,5 @@
 //! RocksDB's settings, chosen for durability first. `docs/internals/data-layout.md` gives the reasons, and
-//! `docs/adr/0010-log-space.md` those for the log table.
+//! `docs/design/storage.md` those for the log table.
 
 use std::time::Duration;
 
@@ -136,7 +136,7 @@ pub(super) fn database_options(settings: &RocksOptions, cache: &Cache, direct_io
     options.set_max_open_files(i32::try_from(settings.open_files).unwrap_or(i32::MAX));
     // Flushes use direct I/O, because flushed data is recent and already in the tail caches. Another copy in the page
     // cache costs a third of the CPU time of publishing, and evicts pages that readers need
-    // (docs/adr/0013-direct-io.md).
+    // (docs/design/storage.md).
     options.set_use_direct_io_for_flush_and_compaction(direct_io);
     options.set_max_background_jobs(2);
     options.set_auto_tuned_ratelimiter(BACKGROUND_BYTES_PER_SECOND_MAX, BACKGROUND_REFILL_MICROS, BACKGROUND_FAIRNESS);

@@ -1,4 +1,5 @@
-//! Kafka's record batches. A record batch of version 2 stores one as its payload, as the producer sent it (ADR 0072).
+//! Kafka's record batches. A record batch of version 2 stores one as its payload, as the producer sent it
+//! (docs/design/kafka-logs.md).
 //!
 //! | from | to | by |
 //! |---|---|---|

@@ -118,7 +118,7 @@ impl Arguments {
         if twice && verdict == "pass" {
             let again = self.simulate(seed, &BTreeSet::new())?;
             // HTTP/2 connections forget reset streams after a second of real time, which the simulation cannot control
-            // (ADR 0003). On an overloaded machine that can change one run, so a third run decides.
+            // (docs/design/builds.md). On an overloaded machine that can change one run, so a third run decides.
             if run.line("trace: ") != again.line("trace: ") && again.line("trace: ") != self.trace(seed)?.as_deref() {
                 "fail: two runs of this seed differ, and a third".clone_into(&mut verdict);
             }

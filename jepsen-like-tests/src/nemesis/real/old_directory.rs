@@ -1,8 +1,8 @@
 //! A node's data directory is restored from an older copy, like a volume from its snapshot. The node must notice that
 //! and exit. It is then restarted with `cluster.replace_damaged_disk`, and joins as a new node.
 //!
-//! Only a step back that a peer has seen can be detected (ADR 0040). So the node is restarted after the copy, and the
-//! copy is restored once every peer has seen the new process.
+//! Only a step back that a peer has seen can be detected (docs/design/membership.md). So the node is restarted after
+//! the copy, and the copy is restored once every peer has seen the new process.
 
 use std::ops::RangeInclusive;
 

@@ -3,7 +3,7 @@ package batch
 import "encoding/binary"
 
 // The positions of the numbers. The lease and the offset grow by one within a range of deliveries
-// (docs/adr/0034-delivery-ranges.md).
+// (docs/design/delivery.md).
 const (
 	ackTopic, ackPartition         = 0, 1
 	ackSubscription, ackGeneration = 2, 3

@@ -1,4 +1,4 @@
-//! Stops a node whose data directory was restored from an older copy (ADR 0040).
+//! Stops a node whose data directory was restored from an older copy (docs/design/membership.md).
 
 use quorate_model::Reason;
 use quorate_storage::{Storage, StoreHistory};

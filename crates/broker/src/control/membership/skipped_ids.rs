@@ -1,5 +1,5 @@
 //! Makes the cluster skip ids and map versions if the end of its metadata log may have been lost. The lost entries may
-//! have used those numbers, which must not be given out again (ADR 0080).
+//! have used those numbers, which must not be given out again (docs/design/recovery.md).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Holds an upgrade: the node registers the cluster's feature level instead of its own (ADR 0018).
+//! Holds an upgrade: the node registers the cluster's feature level instead of its own (docs/design/versions.md).
 //!
 //! The cluster's level is the lowest that its nodes have registered, so older versions need not know of a hold.
 

@@ -1,6 +1,6 @@
 //! Moves leadership back to the preferred replicas after a restart, a failover or a move. A leader transfers a
 //! partition once the preferred node has been healthy for a while. Transfers are limited per target, and back off from
-//! one that fails (ADR 0082).
+//! one that fails (docs/design/failures.md).
 
 mod backoff;
 

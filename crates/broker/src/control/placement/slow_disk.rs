@@ -1,4 +1,5 @@
-//! While this node's disk hangs or is slow, the node isn't ready, and gives up its leaderships (ADR 0082).
+//! While this node's disk hangs or is slow, the node isn't ready, and gives up its leaderships
+//! (docs/design/failures.md).
 
 use std::sync::Arc;
 use std::time::Duration;

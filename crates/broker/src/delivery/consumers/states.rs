@@ -1,4 +1,4 @@
-//! Looks up the status of messages, and cancels them, at the leader of their partition (ADR 0117).
+//! Looks up the status of messages, and cancels them, at the leader of their partition (docs/design/delivery.md).
 
 use std::time::Duration;
 

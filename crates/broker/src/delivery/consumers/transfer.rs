@@ -1,4 +1,5 @@
-//! Sends a partition's leases to its possible next leaders, before the leadership is transferred (ADR 0107).
+//! Sends a partition's leases to its possible next leaders, before the leadership is transferred
+//! (docs/design/delivery.md).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Creates the state of a queue's new subscription that names no start position. It starts with the jobs that no
-//! consumer has handled, so the partition's leader must first know which those are (ADR 0119).
+//! consumer has handled, so the partition's leader must first know which those are (docs/design/retention.md).
 
 use quorate_consensus::RaftGroup;
 use quorate_model::{ClusterMap, PartitionCommand, SubscriptionId};

@@ -1,4 +1,4 @@
-//! The node's cache of decoded batches. All subscriptions of a partition share its batches (ADR 0092).
+//! The node's cache of decoded batches. All subscriptions of a partition share its batches (docs/design/delivery.md).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;

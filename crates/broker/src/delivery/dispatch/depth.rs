@@ -1,4 +1,4 @@
-//! Counts the unsettled messages that have a priority or a delay (ADR 0084).
+//! Counts the unsettled messages that have a priority or a delay (docs/design/delivery.md).
 //!
 //! Each priority, with or without a delay, has a lane: an index with one row for each of its messages. All other
 //! messages form the log's own lane, which has no index. That lane holds every offset as unsettled until an actor has

@@ -1,5 +1,5 @@
 //! Asks a dispatcher for the facts about messages that aren't replicated, such as whether they are in flight
-//! (ADR 0117).
+//! (docs/design/delivery.md).
 
 use quorate_consensus::RaftGroup;
 use quorate_model::SubscriptionInfo;

@@ -1,6 +1,6 @@
 //! The rate limit of a subscription. Each delivery needs a permit. One node spaces out the subscription's permits over
 //! time, and each partition's leader asks that node for a few at a time. So partitions without ready messages use none
-//! of the limit (ADR 0083).
+//! of the limit (docs/design/failing-consumers.md).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! [`Scanner`]: watches a partition's log for its idle actors, so that an entry wakes only those that it concerns
-//! (ADR 0092).
+//! (docs/design/delivery.md).
 //!
 //! An actor that has read everything *waits* here instead of watching the log. The scanner evaluates the actor's filter
 //! for each new message, and wakes the actor at the first message that it can't simply skip. Once a second, one log

@@ -1,4 +1,4 @@
-//! Keeps messages in flight when a partition's leadership is transferred (ADR 0107).
+//! Keeps messages in flight when a partition's leadership is transferred (docs/design/delivery.md).
 //!
 //! ```text
 //!  old leader:  actors commit and end ─► leases go to the successor ─► transfer ─► queued acks are forwarded

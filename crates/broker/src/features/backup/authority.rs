@@ -1,4 +1,4 @@
-//! Export and import of the certificate authority (ADR 0047).
+//! Export and import of the certificate authority (docs/design/copies.md).
 
 use quorate_model::access::PrivateKey;
 use quorate_model::{AccessChange, CertificateCommand, ClusterMap, MetaCommand, Reason};

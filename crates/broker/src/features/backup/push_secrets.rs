@@ -1,4 +1,4 @@
-//! Hides push secrets in exports, and keeps them through imports that lack them (ADR 0102).
+//! Hides push secrets in exports, and keeps them through imports that lack them (docs/design/copies.md).
 
 use std::sync::{Arc, Once};
 

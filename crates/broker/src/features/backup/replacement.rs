@@ -1,4 +1,4 @@
-//! Turns the steps with which a mirror or a restore replaces a log into log entries (ADR 0106).
+//! Turns the steps with which a mirror or a restore replaces a log into log entries (docs/design/copies.md).
 
 use bytes::Bytes;
 use quorate_model::level::REWRITE_KINDS_LEVEL;

@@ -1,5 +1,6 @@
-//! A node's part of an erasure (ADR 0091): it drops the history of the metadata, waits until its replicas are rewritten
-//! and purged, and then replaces its files. The metadata leader also starts the regular erasures.
+//! A node's part of an erasure (docs/design/rewrites.md): it drops the history of the metadata, waits until its
+//! replicas are rewritten and purged, and then replaces its files. The metadata leader also starts the regular
+//! erasures.
 
 mod metadata;
 

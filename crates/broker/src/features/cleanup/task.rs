@@ -1,5 +1,5 @@
 //! Removes records before they reach a retention limit: settled messages of queues, replaced records of compacted
-//! topics, and deleted messages (ADRs 0089 and 0090).
+//! topics, and deleted messages (docs/design/rewrites.md and docs/design/retention.md).
 //!
 //! Once a second, a leader proposes the commands that are due in each partition. One worker per node copies the
 //! partitions whose rewrite waits for nothing else.

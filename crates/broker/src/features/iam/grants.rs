@@ -1,4 +1,4 @@
-//! Ties snapshots and schema bindings to the grant that allowed them (ADR 0111).
+//! Ties snapshots and schema bindings to the grant that allowed them (docs/design/access.md).
 //!
 //! A snapshot may keep the messages of another team's topic, and a topic may be bound to another team's schema. Such a
 //! link stops working once the grant to read that topic or schema is revoked.

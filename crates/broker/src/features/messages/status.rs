@@ -1,5 +1,6 @@
 //! `GetMessageStatus` and `CancelMessage`. The node that serves the client reads the message and checks the caller's
-//! permission. It then asks the leader of the message's partition, which knows the message's state (ADR 0117).
+//! permission. It then asks the leader of the message's partition, which knows the message's state
+//! (docs/design/delivery.md).
 
 use std::sync::Arc;
 use std::time::Duration;

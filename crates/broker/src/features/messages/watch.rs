@@ -1,5 +1,5 @@
 //! `WatchMessages`: tells a client on one stream when each of many messages has reached a final state in a
-//! subscription, and which one (ADR 0117).
+//! subscription, and which one (docs/design/delivery.md).
 //!
 //! The node reads each message and checks the caller once. It then polls the leaders for all states, in batches. A
 //! leader keeps nothing about a watch, so a change of leader needs no handling.

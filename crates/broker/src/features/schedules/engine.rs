@@ -1,5 +1,5 @@
 //! The state and the calculations for schedules: the times of their occurrences, the messages that those publish, and
-//! which schedules are due at this node (ADR 0116).
+//! which schedules are due at this node (docs/design/schedules.md).
 
 mod cron;
 mod times;

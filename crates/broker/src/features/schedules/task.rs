@@ -1,5 +1,5 @@
 //! Publishes the occurrences of schedules in the partitions that this node leads, and drops the progress of deleted
-//! schedules (ADR 0116).
+//! schedules (docs/design/schedules.md).
 
 mod pending;
 mod step;

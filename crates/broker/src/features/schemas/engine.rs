@@ -1,4 +1,4 @@
-//! Compiles the catalog's schemas, and checks messages against them off the async runtime (ADR 0096).
+//! Compiles the catalog's schemas, and checks messages against them off the async runtime (docs/design/schemas.md).
 
 mod bound;
 mod documents;

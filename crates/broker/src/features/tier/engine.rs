@@ -1,5 +1,5 @@
-//! Reads and writes the objects that hold older messages (ADR 0100). The module `task` decides which objects are
-//! written and deleted.
+//! Reads and writes the objects that hold older messages (docs/design/tier.md). The module `task` decides which objects
+//! are written and deleted.
 //!
 //! | module | what it does |
 //! |---|---|

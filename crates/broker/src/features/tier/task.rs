@@ -1,4 +1,4 @@
-//! Moves older messages to the tier, and keeps its objects in step with retention and erasure (ADR 0100).
+//! Moves older messages to the tier, and keeps its objects in step with retention and erasure (docs/design/tier.md).
 //!
 //! Each led partition with a tier has one worker per term, which takes its steps one after another.
 

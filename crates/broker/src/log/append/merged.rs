@@ -1,4 +1,4 @@
-//! Appends the small publishes of concurrent clients as one batch, in one log entry (ADR 0057).
+//! Appends the small publishes of concurrent clients as one batch, in one log entry (docs/design/publishing.md).
 
 use std::sync::Arc;
 

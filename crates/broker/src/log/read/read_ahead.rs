@@ -1,4 +1,4 @@
-//! Reads the next batches of a fetch, within the memory that slow readers may hold together (ADR 0110).
+//! Reads the next batches of a fetch, within the memory that slow readers may hold together (docs/design/limits.md).
 //!
 //! A client's stream may be read slowly, so its batches need a reservation of memory. If none is free, the stream waits
 //! for other readers to release some. If those readers have stalled, it keeps only a small part of the batch, and reads

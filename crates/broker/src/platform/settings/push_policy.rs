@@ -1,4 +1,4 @@
-//! [`PushPolicy`]: the URLs and addresses to which a node may post (ADR 0065). It performs no I/O.
+//! [`PushPolicy`]: the URLs and addresses to which a node may post (docs/design/delivery.md). It performs no I/O.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;

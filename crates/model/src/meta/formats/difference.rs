@@ -1,4 +1,5 @@
-//! The difference between two cluster maps, which a node sends instead of the whole map (ADR 0095). It is never stored.
+//! The difference between two cluster maps, which a node sends instead of the whole map (docs/design/cluster-map.md).
+//! It is never stored.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! How a cluster uses its zones (ADR 0101). The settings are replicated, because nodes that disagreed would keep moving
-//! leaders and consumers back and forth.
+//! How a cluster uses its zones (docs/design/placement.md). The settings are replicated, because nodes that disagreed
+//! would keep moving leaders and consumers back and forth.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Push secrets in backups and mirrors: signing keys, and the queries of URLs (ADR 0102).
+//! Push secrets in backups and mirrors: signing keys, and the queries of URLs (docs/design/copies.md).
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Kafka's share groups: their settings, and the subscription through which each consumes a topic (ADR 0112).
+//! Kafka's share groups: their settings, and the subscription through which each consumes a topic
+//! (docs/design/kafka-groups.md).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The leader epochs that Kafka's clients see (ADR 0074).
+//! The leader epochs that Kafka's clients see (docs/design/kafka-logs.md).
 //!
 //! A client ignores a leader whose epoch is below one that it has seen under the topic's name. Raft's terms begin again
 //! in a copy and in a new topic of that name, so each topic adds a base to them.

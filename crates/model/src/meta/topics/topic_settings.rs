@@ -1,4 +1,4 @@
-//! All settings of a topic in one type, and their changes in another (ADR 0078).
+//! All settings of a topic in one type, and their changes in another (docs/design/cluster-map.md).
 //!
 //! Both exist only in memory: released formats store the settings in several places. Code that must handle every
 //! setting destructures these types without `..`, so that it stops compiling when one is added.

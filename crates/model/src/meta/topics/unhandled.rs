@@ -1,4 +1,4 @@
-//! [`Unhandled`]: what a queue does with the jobs that no subscription takes (ADR 0104).
+//! [`Unhandled`]: what a queue does with the jobs that no subscription takes (docs/design/retention.md).
 
 use std::fmt;
 use std::str::FromStr;

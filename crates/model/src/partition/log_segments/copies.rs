@@ -1,5 +1,6 @@
-//! Retention in mirrored and restored partitions. Their gaps, and the placeholders that stand for gaps (ADR 0046),
-//! don't count towards a limit on bytes or messages. Otherwise they would make retention remove real messages.
+//! Retention in mirrored and restored partitions. Their gaps, and the placeholders that stand for gaps
+//! (docs/design/copies.md), don't count towards a limit on bytes or messages. Otherwise they would make retention
+//! remove real messages.
 
 use super::LogSegment;
 use crate::command::PartitionCommand;

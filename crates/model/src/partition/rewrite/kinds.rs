@@ -1,4 +1,4 @@
-//! Two kinds of rewrites beside the ordinary one (ADR 0106).
+//! Two kinds of rewrites beside the ordinary one (docs/design/rewrites.md).
 //!
 //! - A *partial compaction* compacts the records before an offset, and copies the later ones as they are.
 //! - A *replacement* gets its copies from a mirror or a restore, which reads them at the source.

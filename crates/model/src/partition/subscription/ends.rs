@@ -1,4 +1,4 @@
-//! Tells an acknowledged message from one that a subscription has skipped (ADR 0119).
+//! Tells an acknowledged message from one that a subscription has skipped (docs/design/delivery.md).
 //!
 //! An ack stores nothing but the settled position. So a settled message counts as acknowledged only if no other end is
 //! recorded for it. [`Outcomes`] records the dead, expired and cancelled messages. [`Ends`], the *record of ends*, adds

@@ -1,5 +1,5 @@
 //! Counts the messages that a subscription settles without an acknowledgement: its filter doesn't match them, an
-//! expression fails for them, or retention removes them. ADR 0050 has the reasons.
+//! expression fails for them, or retention removes them. docs/design/delivery.md has the reasons.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

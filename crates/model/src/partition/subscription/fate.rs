@@ -1,5 +1,5 @@
 //! The ways in which a message ends in a subscription. [`PartitionMachine::end`] writes an end, and
-//! [`PartitionMachine::fate`] reads one (ADR 0119).
+//! [`PartitionMachine::fate`] reads one (docs/design/delivery.md).
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Records the settled messages of a subscription that weren't acknowledged, so that the state of any message can be
-//! looked up without reading the log (ADR 0117).
+//! looked up without reading the log (docs/design/delivery.md).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Redrives: a dead-lettered message becomes unsettled again in the one subscription that failed it (ADR 0064).
+//! Redrives: a dead-lettered message becomes unsettled again in the one subscription that failed it
+//! (docs/design/failing-consumers.md).
 
 use std::collections::{BTreeSet, VecDeque};
 

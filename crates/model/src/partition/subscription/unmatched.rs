@@ -1,4 +1,4 @@
-//! One log entry that skips messages for many subscriptions (ADR 0092).
+//! One log entry that skips messages for many subscriptions (docs/design/delivery.md).
 
 use std::ops::Range;
 

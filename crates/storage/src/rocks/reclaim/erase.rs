@@ -1,5 +1,5 @@
 //! Erasure: rewrites every file that may hold deleted rows, whatever its size, and checks that no older file is left
-//! (ADR 0091).
+//! (docs/design/rewrites.md).
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Sweeps: reclamation by time rather than by the amount of garbage (ADR 0042).
+//! Sweeps: reclamation by time rather than by the amount of garbage (docs/design/rewrites.md).
 //!
 //! A quiet node never fills a journal file or a write buffer, so removed messages would stay in its files indefinitely.
 //! A sweep seals the open journal file, and rewrites a small node however little garbage its files hold.

@@ -1,4 +1,4 @@
-//! `WatchCluster`: sends a client the cluster map, and then what has changed for it (ADR 0067).
+//! `WatchCluster`: sends a client the cluster map, and then what has changed for it (docs/design/cluster-map.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! `cluster.replace_lost_disk`: a node that lost its data directory joins with a new node id, and takes over the
 //! replicas of its old id.
 //!
-//! It never gets its old id back: replicas that have forgotten their votes must not vote again (ADR 0005).
+//! It never gets its old id back: replicas that have forgotten their votes must not vote again
+//! (docs/design/membership.md).
 
 use std::fmt::Display;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Decides how long an imbalance must last before groups move for it (ADR 0108).
+//! Decides how long an imbalance must last before groups move for it (docs/design/placement.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

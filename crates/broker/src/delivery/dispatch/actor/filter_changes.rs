@@ -1,5 +1,5 @@
-//! Tells a subscription's record of ends when its filter changes (ADR 0119). That record is replicated state, and says
-//! how each settled message ended.
+//! Tells a subscription's record of ends when its filter changes (docs/design/delivery.md). That record is replicated
+//! state, and says how each settled message ended.
 //!
 //! The record doesn't store which messages the filter has skipped: a lookup evaluates the filter again. So the record
 //! must learn of each new filter, and only after the last skip by the old filter has been settled.

@@ -1,5 +1,5 @@
 //! [`References`]: the blobs that the kept messages of a partition name. For a large log, the result is saved in the
-//! store, so that the next leader of the metadata group needn't read that log from its start (ADR 0093).
+//! store, so that the next leader of the metadata group needn't read that log from its start (docs/design/blobs.md).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! [`ExportHolds`]: the offsets from which backups and mirrors still read the partitions of a leader (ADR 0104).
+//! [`ExportHolds`]: the offsets from which backups and mirrors still read the partitions of a leader
+//! (docs/design/retention.md).
 //!
 //! A hold keeps a queue from freeing the messages that a backup or a mirror (a *copy*) still has to read. Holds are
 //! only in the leader's memory and expire, so the copy itself checks whether it has missed messages.

@@ -2,7 +2,7 @@
 //!
 //! A job counts as handled once any consumer has acknowledged it. So a route that archives every job would hide that
 //! the workers' subscription was deleted with a backlog. The jobs that a deleted subscription *owed*, which are those
-//! that it still had to process, therefore become unhandled again (ADR 0119).
+//! that it still had to process, therefore become unhandled again (docs/design/retention.md).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

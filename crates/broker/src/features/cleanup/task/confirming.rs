@@ -2,7 +2,7 @@
 //!
 //! A partition starts that record when it becomes a queue, and must not assume that its older messages are handled. An
 //! older message is handled only if an existing subscription has settled it after its start and with a matching filter,
-//! and no skip is recorded for it (ADR 0119).
+//! and no skip is recorded for it (docs/design/retention.md).
 
 use std::sync::Arc;
 use std::time::Duration;

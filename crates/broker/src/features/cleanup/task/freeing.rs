@@ -1,4 +1,5 @@
-//! Frees the unneeded messages behind a queue's oldest needed one, by a rewrite that leaves them out (ADR 0104).
+//! Frees the unneeded messages behind a queue's oldest needed one, by a rewrite that leaves them out
+//! (docs/design/retention.md).
 
 use std::time::Duration;
 

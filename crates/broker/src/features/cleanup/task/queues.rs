@@ -1,4 +1,4 @@
-//! Frees the log segments whose messages all subscriptions have settled (ADR 0090).
+//! Frees the log segments whose messages all subscriptions have settled (docs/design/retention.md).
 
 use std::time::Duration;
 

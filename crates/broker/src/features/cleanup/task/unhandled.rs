@@ -1,6 +1,6 @@
-//! Announces the messages that nobody has handled, and decides for how long they stay (ADR 0104). An announcement is a
-//! command with the messages' offsets and the time. From then on, the status reports them, and every replica counts
-//! them when they are removed.
+//! Announces the messages that nobody has handled, and decides for how long they stay (docs/design/retention.md). An
+//! announcement is a command with the messages' offsets and the time. From then on, the status reports them, and every
+//! replica counts them when they are removed.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Kafka's share groups. A group consumes each topic through an ordinary subscription (ADR 0112).
+//! Kafka's share groups. A group consumes each topic through an ordinary subscription (docs/design/kafka-groups.md).
 //!
 //! | module | operations |
 //! |---|---|

@@ -1,5 +1,6 @@
-//! Kafka's transactions (ADR 0077). Each operation needs `topics.publish` on the transactional id, and a producer id is
-//! accepted only together with its transactional id. So a caller can't write into or end another caller's transaction.
+//! Kafka's transactions (docs/design/kafka-logs.md). Each operation needs `topics.publish` on the transactional id, and
+//! a producer id is accepted only together with its transactional id. So a caller can't write into or end another
+//! caller's transaction.
 
 mod describe;
 

@@ -1,5 +1,5 @@
 //! [`Coordinators`]: Kafka's coordinators of groups and transactions, for the partitions of `_quorate.groups` that this
-//! node leads (ADR 0075).
+//! node leads (docs/design/kafka-groups.md).
 //!
 //! | module | what it does |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! [`Slots`]: shares a node's concurrent push requests among the owners of subscriptions (ADR 0094).
+//! [`Slots`]: shares a node's concurrent push requests among the owners of subscriptions (docs/design/limits.md).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

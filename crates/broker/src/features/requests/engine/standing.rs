@@ -1,5 +1,5 @@
 //! [`Standing`]: a replier's recent results. A replier that keeps failing gets no requests, except for an occasional
-//! probe that shows whether it works again (ADR 0105).
+//! probe that shows whether it works again (docs/design/failing-consumers.md).
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Decides whether a failed attempt counts against its step's attempts, and how long the pause before the next attempt
-//! is (ADR 0105).
+//! is (docs/design/failing-consumers.md).
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Records in the cluster map which steps the states of a bus have named, up to some offset. The subscription of a step
-//! that isn't among them can start at that offset, instead of filtering all earlier states (ADR 0093).
+//! that isn't among them can start at that offset, instead of filtering all earlier states (docs/design/sagas.md).
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! `RedriveDeadLetters`: reads a subscription's dead letters, has their original messages delivered again, and marks
-//! the dead letters as redriven (ADR 0064).
+//! the dead letters as redriven (docs/design/failing-consumers.md).
 
 mod marks;
 mod token;

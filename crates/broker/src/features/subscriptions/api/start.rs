@@ -1,5 +1,5 @@
 //! Where a new subscription of a queue starts if its request names no start: at the jobs that no subscription has
-//! handled (ADR 0104).
+//! handled (docs/design/retention.md).
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Balances the preferred leaders, and decides which Raft groups may move for the sake of balance (ADR 0108).
+//! Balances the preferred leaders, and decides which Raft groups may move for the sake of balance
+//! (docs/design/placement.md).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Balances the bytes of replicas, and keeps them off nearly full disks (ADR 0095).
+//! Balances the bytes of replicas, and keeps them off nearly full disks (docs/design/placement.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 

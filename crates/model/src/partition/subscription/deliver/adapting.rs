@@ -1,4 +1,5 @@
-//! Adaptive delivery: sends retries to other consumers, and less work to slow and failing ones (ADR 0083).
+//! Adaptive delivery: sends retries to other consumers, and less work to slow and failing ones
+//! (docs/design/failing-consumers.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 

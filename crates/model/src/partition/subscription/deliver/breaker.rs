@@ -1,4 +1,4 @@
-//! The circuit breaker of one subscription in one partition (ADR 0063).
+//! The circuit breaker of one subscription in one partition (docs/design/failing-consumers.md).
 //!
 //! ```text
 //!  closed ── many different messages fail ──► open ── probe interval ──► probe in flight

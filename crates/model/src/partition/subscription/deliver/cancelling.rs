@@ -1,4 +1,4 @@
-//! Cancels messages, and reports the parts of a message's state that aren't replicated yet (ADR 0117).
+//! Cancels messages, and reports the parts of a message's state that aren't replicated yet (docs/design/delivery.md).
 
 use super::pending::Outcome;
 use super::{Dispatcher, KeyHash, Position, WaiterId};

@@ -1,4 +1,4 @@
-//! The recent results of each consumer, and how it compares with its peers (ADR 0083).
+//! The recent results of each consumer, and how it compares with its peers (docs/design/failing-consumers.md).
 
 use std::collections::BTreeMap;
 

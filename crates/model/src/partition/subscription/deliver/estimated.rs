@@ -2,7 +2,7 @@
 //! end in the broker estimates that instead.
 //!
 //! While such a session lasts, every nack and every expired lease is a failed attempt. The estimate is used only when
-//! the session is detached: it decides which of the deliveries in flight cost no attempt (ADR 0054).
+//! the session is detached: it decides which of the deliveries in flight cost no attempt (docs/design/front-ends.md).
 
 use super::{Dispatcher, LeaseId, Return, SessionId};
 

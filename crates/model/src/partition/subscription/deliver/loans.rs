@@ -1,4 +1,5 @@
-//! Lends a subscription the parts of a partition's limits that the other subscriptions don't use (ADR 0094).
+//! Lends a subscription the parts of a partition's limits that the other subscriptions don't use
+//! (docs/design/limits.md).
 
 use std::collections::BTreeMap;
 

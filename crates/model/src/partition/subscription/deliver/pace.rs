@@ -1,4 +1,4 @@
-//! The length of a round-robin *turn*: how many consecutive messages one subscriber gets (ADR 0033).
+//! The length of a round-robin *turn*: how many consecutive messages one subscriber gets (docs/design/delivery.md).
 //!
 //! Round robin by single messages splits each batch among all subscribers, and every part costs a delivery, an ack and
 //! an answer on the network. So turns grow longer while all subscribers are fast and busy.

@@ -1,4 +1,4 @@
-//! Applies a cancellation or an expiry to a message that is in flight (ADR 0117).
+//! Applies a cancellation or an expiry to a message that is in flight (docs/design/delivery.md).
 //!
 //! A client's reports of what its application has taken lag behind its handlers. So only the client knows whether a
 //! delivery has started. The dispatcher asks for the delivery back, and ends the message once the lease has ended.

@@ -1,4 +1,4 @@
-//! Passes leases to the next leader's dispatcher when leadership is transferred (ADR 0107).
+//! Passes leases to the next leader's dispatcher when leadership is transferred (docs/design/delivery.md).
 //!
 //! A transferred lease keeps its id and belongs to no session, so only an ack, a nack or its deadline ends it. Its
 //! message may lie beyond what the new dispatcher has read.

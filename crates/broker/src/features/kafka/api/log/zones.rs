@@ -1,4 +1,4 @@
-//! Lets a consumer with `client.rack` fetch from a follower in its own zone (ADR 0101).
+//! Lets a consumer with `client.rack` fetch from a follower in its own zone (docs/design/placement.md).
 
 use std::time::Duration;
 

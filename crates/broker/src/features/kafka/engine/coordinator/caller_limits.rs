@@ -1,4 +1,4 @@
-//! Keeps one caller from filling a coordinator of a closed cluster (ADR 0094).
+//! Keeps one caller from filling a coordinator of a closed cluster (docs/design/limits.md).
 //!
 //! A caller's use is the size of the groups, or the number of transactional ids, on which it has permission. That use
 //! may be at most three times the space that is still free. So a caller can have three quarters of an empty

@@ -1,5 +1,5 @@
 //! The members of share groups. Each member gets all partitions of its topics, so no assignment needs to be replicated.
-//! A new coordinator learns the members from their heartbeats (ADR 0112).
+//! A new coordinator learns the members from their heartbeats (docs/design/kafka-groups.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

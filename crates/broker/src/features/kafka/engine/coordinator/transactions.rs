@@ -1,5 +1,6 @@
 //! The work of a transaction coordinator's leader: it sends decisions to partitions, and aborts transactions that have
-//! timed out (ADR 0077). All its state is replicated, so a new leader continues where the last leader stopped.
+//! timed out (docs/design/kafka-logs.md). All its state is replicated, so a new leader continues where the last leader
+//! stopped.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
