@@ -45,7 +45,6 @@ mod ledger;
 mod limit_classes;
 mod lost_majority;
 mod main_job;
-mod manual;
 mod memory;
 mod message_states;
 mod mirrored_features;

@@ -65,7 +65,6 @@ const WITH_CURL: &[&str] = &[
     "http::",
     "kafka_records::",
     "leases::pulled",
-    "manual::",
     "neighbours::a_careless",
     "neighbours::recovery::",
     "open_files::",
@@ -290,10 +289,9 @@ pub(crate) const EXTENDED: &[Suite] = &[
             some(CLI, &["monitoring::"]).needs(&[PROMETHEUS, CURL]),
             some(CLI, &["grpc::"]).needs(&[GRPC]),
             some(CLI, &["sagas::a_python_worker"]).needs(&[PYTHON]),
-            some(CLI, &["manual::the_bus_protocol", "operations::a_failed_token_refresh"]).needs(&[JQ, CURL]),
+            some(CLI, &["operations::a_failed_token_refresh"]).needs(&[JQ]),
             some(CLI, &["terminal::"]).needs(&[SCRIPT]),
-            some(CLI, &["access::tokens_are_checked", "operations::the_certificates_of_the_tls_page"])
-                .needs(&[OPENSSL, CURL]),
+            some(CLI, &["access::tokens_are_checked"]).needs(&[OPENSSL, CURL]),
         ],
     },
 ];
