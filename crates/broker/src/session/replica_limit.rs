@@ -102,8 +102,7 @@ impl Session {
         Err(error.with("limit_name", &SETTING).with("limit", &limit))
     }
 
-    /// Checks the caller's share. After the growth, the cluster would have `all` of the `total` replicas that it
-    /// allows.
+    /// Checks the caller's share. After the growth, the cluster would have `all` of its `total` allowed replicas.
     fn check_share_of_replicas(
         &self,
         map: &ClusterMap,
