@@ -26,7 +26,7 @@ def test_the_work_queue_has_ten_lines_and_stops_gracefully(client: Client, stop:
     client.publish("parcels", {"city": "Oslo"})
     # A background job of a shell inherits an ignored SIGINT.
     code = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)\n" + code
-    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True) as worker:
+    with subprocess.Popen([sys.executable, "-u", "-c", code], stdout=subprocess.PIPE, text=True) as worker:
         try:
             assert worker.stdout and worker.stdout.readline() in output.splitlines(keepends=True)
             worker.send_signal(stop)
