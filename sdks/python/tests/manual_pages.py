@@ -10,6 +10,7 @@ FLAGS = {"background", "retry", "fails"}
 RUN_LANGUAGES = {"sh", "python"}
 # A block with one of these labels would look like a tested example, but never run.
 MISLEADING_LANGUAGES = {"bash", "shell", "console", "py", "python3"}
+SHELL_LANGUAGES = {"sh", "bash", "shell", "console"}
 WILDCARD = "…"
 
 _TOKEN = re.compile(
@@ -45,6 +46,33 @@ class Page:
     """The size of the cluster that the runner starts. `None` if the page doesn't ask to be run."""
     needs: list[str] = field(default_factory=list)
     steps: list[Step] = field(default_factory=list)
+
+
+@dataclass
+class Block:
+    """A block as the reader sees it. `line` is the page's line on which its code begins."""
+
+    line: int
+    language: str
+    code: str
+    is_skipped: bool
+
+
+def blocks_of(text: str) -> list[Block]:
+    blocks = []
+    is_skipped = False
+    for token in _TOKEN.finditer(text):
+        if token["fence"]:
+            line = text.count("\n", 0, token.start()) + 2
+            blocks.append(Block(line, token["language"].strip(), textwrap.dedent(token["code"]), is_skipped))
+        is_skipped = token["comment"] is not None and (is_skipped or token["comment"].startswith("skip, "))
+
+    return blocks
+
+
+def prose_of(text: str) -> str:
+    """Returns a page without its blocks and without the comments for the runner."""
+    return "\n".join(token["prose"] for token in _TOKEN.finditer(text) if token["prose"])
 
 
 def parse(text: str) -> Page:
@@ -184,4 +212,6 @@ def difference(expected: list[str], actual: list[str]) -> str:
 
 
 def _line_matches(pattern: str, line: str) -> bool:
-    return re.fullmatch(".*".join(map(re.escape, pattern.split(WILDCARD))), line) is not None
+    # A table's columns are as wide as their values, so a gap of two or more blanks matches any such gap.
+    columns = [".*".join(map(re.escape, it.split(WILDCARD))) for it in re.split(r"(?<=\S) {2,}", pattern)]
+    return re.fullmatch(" {2,}".join(columns), line) is not None

@@ -25,6 +25,9 @@ TIMEOUT_SECONDS = 120
 # The usual ports of nodes lie in the range from which Linux chooses the ports of outgoing connections.
 NODE_PORTS = "50000-50999"
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+# Python imports `sitecustomize` at its start. This one buffers the output by line, as on a terminal. Unbuffered,
+# `print` would write its text and the newline separately, and the lines of two threads could mix.
+SITECUSTOMIZE = "import sys\nsys.stdout.reconfigure(line_buffering=True, write_through=False)\n"
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 
@@ -40,14 +43,13 @@ def environment(root: Path) -> dict[str, str]:
     caches = {"XDG_CACHE_HOME": ".cache", "GOPATH": "go", "CARGO_HOME": ".cargo", "RUSTUP_HOME": ".rustup"}
     env = {name: value for name, value in os.environ.items() if not name.startswith(("QUORATE_", "XDG_", "PYTEST_"))}
     env |= {name: os.environ.get(name, str(home / default)) for name, default in caches.items()}
-    if "PYTHONPATH" in env:
-        env["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, env["PYTHONPATH"].split(os.pathsep)))
+    python_path = [os.path.abspath(it) for it in env.get("PYTHONPATH", "").split(os.pathsep) if it]
 
     return env | {
         "HOME": str(root / "home"),
         "TMPDIR": str(root / "tmp"),
         "PATH": os.pathsep.join([str(root / "bin"), str(Path(sys.executable).parent), env["PATH"]]),
-        "PYTHONUNBUFFERED": "1",
+        "PYTHONPATH": os.pathsep.join([str(root / "site"), *python_path]),
         "REPOSITORY": str(REPOSITORY),
     }
 
@@ -59,8 +61,9 @@ def cluster_step(nodes: int) -> Step:
 
 
 def run_steps(page: Page, root: Path, options: argparse.Namespace) -> None:
-    for name in ("bin", "home", "tmp", "steps", "work"):
+    for name in ("bin", "home", "site", "tmp", "steps", "work"):
         (root / name).mkdir()
+    (root / "site/sitecustomize.py").write_text(SITECUSTOMIZE)
     (root / "bin/quorate").symlink_to(options.binary)
     shell = Shell(root / "work", root / "steps", environment(root), options.timeout)
 

@@ -53,6 +53,31 @@ def test_blocks_share_variables_and_files_and_their_output_is_compared(tmp_path:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+THREADS = """
+import sys, threading
+from concurrent.futures import ThreadPoolExecutor
+
+sys.setswitchinterval(1e-6)
+with ThreadPoolExecutor(16) as threads:
+    for number in range(16):
+        threads.submit(lambda: [print("job", it, "done") for it in range(300)])
+print("finished")
+threading.Event().wait()
+"""
+
+
+def test_a_running_program_shows_its_lines_and_its_threads_do_not_mix_them(tmp_path: Path) -> None:
+    done = run(
+        tmp_path,
+        block("python", THREADS, "file worker.py"),
+        block("sh", "python worker.py | tee lines", "background"),
+        block("text", "finished"),
+        block("sh", "grep -cE '^job [0-9]+ done$' lines", "retry"),
+        block("text", "4800"),
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 @pytest.mark.parametrize(
     ("text", "report"),
     [
@@ -143,6 +168,9 @@ def test_only_a_text_block_directly_after_an_example_is_its_output() -> None:
         (["id … ok"], ["id 17 ok"], True),
         (["id … ok"], ["id", "ok"], False),
         (["a.c"], ["abc"], False),
+        (["a  …     c"], ["a    12345  c"], True),
+        (["a  b"], ["a b"], False),
+        (["  a"], ["    a"], False),
         (["a", "…", "d"], ["a", "b", "c", "d"], True),
         (["a", "…", "d"], ["a", "d"], True),
         (["a", "…", "d"], ["a", "d", "e"], False),
