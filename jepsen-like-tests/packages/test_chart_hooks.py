@@ -30,7 +30,7 @@ KINDS = {
 
 @contextmanager
 def serve(answer: Callable[[str], tuple[int, Any]]) -> Iterator[str]:
-    """Serves the status and the JSON that `answer` returns for a path. Yields the server's address."""
+    """Serves the status, and the bytes or JSON, that `answer` returns for a path. Yields the server's address."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -38,7 +38,7 @@ def serve(answer: Callable[[str], tuple[int, Any]]) -> Iterator[str]:
             self.send_response(status)
             self.send_header("Content-Type", "application/json")
             self.end_headers()
-            self.wfile.write(json.dumps(body).encode())
+            self.wfile.write(body if isinstance(body, bytes) else json.dumps(body).encode())
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=[0.01]).start()
@@ -154,6 +154,23 @@ def test_the_check_passes_only_after_a_drain(quorate: Callable[..., str], tmp_pa
     quorate("node", "drain", "5")
     quorate("node", "remove", "5")
     eventually(passes)
+
+
+def test_the_check_refuses_a_broker_that_returns_with_its_replicas_during_the_wait() -> None:
+    has_returned = threading.Event()
+
+    def answer(path: str) -> tuple[int, Any]:
+        if path.startswith("/readyz/replicas"):
+            has_returned.set()
+        return (200 if has_returned.is_set() else 503), b'quorate_raft_replicas{role="follower"} 2\n'
+
+    with serve(answer) as address:
+        env = os.environ | {"DEPARTING": address, "REMAINING": address, "WAIT_SECONDS": "1"}
+        command = ["sh", str(CHART / "files/scale-down.sh")]
+        done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 1
+    assert f"{address}, which still holds replicas: 2" in done.stderr
 
 
 @pytest.mark.parametrize("knows_reserve", [True, False], ids=["this image", "older image"])

@@ -22,19 +22,24 @@ fail() {
     exit 1
 }
 
-has_replicas=false
-unknown=
-for address in $DEPARTING; do
-    if ! count=$(count_replicas "$address"); then
-        unknown="$unknown $address"
-    elif [ "$count" != 0 ]; then
-        echo "error: the upgrade would remove $address, which still holds replicas: $count" >&2
-        has_replicas=true
+# Fails if one of the given brokers holds replicas. Sets `unknown` to the brokers that can't say.
+check_brokers() {
+    has_replicas=false
+    unknown=
+    for address in $1; do
+        if ! count=$(count_replicas "$address"); then
+            unknown="$unknown $address"
+        elif [ "$count" != 0 ]; then
+            echo "error: the upgrade would remove $address, which still holds replicas: $count" >&2
+            has_replicas=true
+        fi
+    done
+    if "$has_replicas"; then
+        fail
     fi
-done
-if "$has_replicas"; then
-    fail
-fi
+}
+
+check_brokers "$DEPARTING"
 
 # A node that was removed doesn't answer, and neither does one that has failed. Only the latter leaves replicas missing.
 if [ -n "$unknown" ] && ! get "$((WAIT_SECONDS + 30))" "$REMAINING/readyz/replicas?wait=$WAIT_SECONDS" >/dev/null; then
@@ -42,4 +47,7 @@ if [ -n "$unknown" ] && ! get "$((WAIT_SECONDS + 30))" "$REMAINING/readyz/replic
     echo "       $REMAINING doesn't confirm that all replicas are in place. \`quorate cluster status\` says why." >&2
     fail
 fi
+
+# The replicas are also in place if a broker was only restarting, and has returned with them during the wait.
+check_brokers "$unknown"
 echo "the departing brokers hold no replicas"
