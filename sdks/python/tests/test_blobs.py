@@ -1,5 +1,6 @@
 """Payloads in the blob store."""
 
+import asyncio
 import hashlib
 import io
 import os
@@ -8,9 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from waiting import fails, texts
+from waiting import fails, on_event_loop, texts
 
-from quorate import Blob, Client
+from quorate import AsyncClient, Blob, Client
 from quorate.testing import DevCluster
 
 CONTENT = random.Random(1).randbytes(3 << 20)
@@ -99,3 +100,16 @@ def test_an_upload_starts_again_after_a_crash_only_if_its_source_can_seek(
         client.blobs.publish("jobs", Source(can_seek=False, midway=crash), "lost")
     published = client.blobs.publish("jobs", Source(can_seek=True, midway=crash), "kept")
     assert (texts(client, "jobs"), fetch(client, published.message_id)) == (["kept"], CONTENT)
+
+
+@on_event_loop
+async def test_an_upload_that_cannot_start_again_stays_on_a_node_that_seems_to_hang(client: Client, jobs: None) -> None:
+    loop = asyncio.get_running_loop()
+    async with AsyncClient() as aio:
+
+        async def leave_node() -> None:
+            aio._cluster._connections.leave_hung_node(1)
+
+        source = Source(can_seek=False, midway=lambda: asyncio.run_coroutine_threadsafe(leave_node(), loop).result())
+        published = await aio.blobs.publish("jobs", source)
+    assert fetch(client, published.message_id) == CONTENT

@@ -99,7 +99,9 @@ class AsyncBlobs:
         backoff, in_doubt = Backoff(self._cluster.timeout), False
         while True:
             try:
-                async with self._cluster.stream(upload.first, v1.PublishBlobResponse, backoff) as call:
+                async with self._cluster.stream(
+                    upload.first, v1.PublishBlobResponse, backoff, is_repeatable=upload.start is not None
+                ) as call:
                     # With a known hash, the first request is enough to publish.
                     upload.in_doubt = bool(upload.first.sha256)
                     response: v1.PublishBlobResponse = await read(call)

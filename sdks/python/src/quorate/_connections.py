@@ -171,13 +171,20 @@ class Connections:
 
     @asynccontextmanager
     async def stream(
-        self, request: Message, response_type: type[Message], backoff: Backoff, prefer: str | None = None
+        self,
+        request: Message,
+        response_type: type[Message],
+        backoff: Backoff,
+        prefer: str | None = None,
+        *,
+        is_repeatable: bool = True,
     ) -> AsyncIterator[Any]:
         """Opens a streaming call and sends its first request. Converts errors of the call to `QuorateError`."""
         async with self.attempt(prefer if backoff.failures == 0 else None, backoff) as (channel, metadata):
             rpc: Any = channel.stream_stream(method_path(type(request)), serialize, response_type.FromString)
             call, opened = rpc(metadata=metadata), time.monotonic()
-            self.mark_repeatable(call, channel)
+            if is_repeatable:
+                self.mark_repeatable(call, channel)
             if not self.cluster_id.value:
                 self._tasks.spawn(self.cluster_id.learn_from(call))
             try:
