@@ -136,7 +136,7 @@ fn each_refusal_of_a_protobuf_file_says_what_to_do() {
     let cycle = descriptor_set(&[("a.proto", "import 'b.proto';"), ("b.proto", "import 'a.proto'; message B {}")]);
     let many = String::from_iter((0..200).map(|number| format!("import '{number}.proto';"))) + "message A {}";
     let large = vec![0; DEFINITION_BYTES_MAX + 1];
-    let cases: [(&str, &[u8], &str, &str); 8] = [
+    let cases: [(&str, &[u8], &str, &str); 9] = [
         (ORDER, &[], "", "shop/v1/customer.proto. Pass their directory to `quorate schema put --import-dir`"),
         (CUSTOMER, &[], "Client", "no message Client; name one of its messages: shop.v1.Customer"),
         ("edition = \"2023\";\nmessage A {}", &[], "", "use `syntax = \"proto3\";`"),
@@ -145,6 +145,7 @@ fn each_refusal_of_a_protobuf_file_says_what_to_do() {
         ("", &cycle, "", "b.proto -> a.proto -> b.proto; remove one"),
         (&many, &[], "", "more than 200 files"),
         ("", &large, "", "`quorate schema put --message NAME` prunes"),
+        ("message A {}", &large, "", "write a descriptor set with `protoc --include_imports -o FILE.binpb`"),
     ];
     for (definition, set, name, expected) in cases {
         let error = protobuf(definition, set, name).err().unwrap_or_default();

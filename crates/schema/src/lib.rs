@@ -53,6 +53,8 @@ const ERROR_BYTES_MAX: usize = 1_000;
 const COMPARISONS_MAX: usize = 1_000_000;
 
 const PRUNING_ADVICE: &str = "; `quorate schema put --message NAME` prunes a descriptor set to one message";
+const IMPORTS_ADVICE: &str = "; if its imports are large, write a descriptor set with `protoc --include_imports -o \
+                              FILE.binpb`, which `quorate schema put --message NAME` prunes to one message";
 
 const PARSER_PANICKED: &str = "it can't be parsed";
 
@@ -93,7 +95,13 @@ impl Validator {
     pub fn compile_source(kind: SchemaType, source: Source<'_>) -> Result<Self, String> {
         let Source { definition, descriptor_set, message_name } = source;
         if source.bytes() > DEFINITION_BYTES_MAX {
-            let advice = if definition.is_empty() { PRUNING_ADVICE } else { "" };
+            let advice = if definition.is_empty() {
+                PRUNING_ADVICE
+            } else if descriptor_set.is_empty() {
+                ""
+            } else {
+                IMPORTS_ADVICE
+            };
             return Err(format!("it has {} bytes, the limit is {DEFINITION_BYTES_MAX}{advice}", source.bytes()));
         }
         if kind != SchemaType::ProtocolBuffer && !(descriptor_set.is_empty() && message_name.is_empty()) {
