@@ -39,7 +39,7 @@ pub enum Verdict {
 }
 
 /// The state of a replica's verification.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Verification {
     /// The replica must be read before it can be called intact.
     #[default]
@@ -166,7 +166,8 @@ impl RaftGroups {
             is_due
         });
         if begins {
-            let verifying = run_verification(running.log.clone(), Arc::clone(&running.verification));
+            let guard = VerificationGuard::new(Arc::clone(&running.verification));
+            let verifying = run_verification(running.log.clone(), guard);
             self.tasks().spawn("raft_verification", verifying);
         }
         let _ = timeout(VERIFY_WAIT, state.wait_for(|state| *state != Verification::Running)).await;
@@ -179,15 +180,59 @@ impl RaftGroups {
     }
 }
 
-async fn run_verification(log: RaftLog, state: Arc<watch::Sender<Verification>>) {
+/// Ends the state [`Verification::Running`] when it is dropped. If the task panics or is cancelled before it has a
+/// result, the verification is due again, so that the next request starts another one.
+struct VerificationGuard {
+    state: Arc<watch::Sender<Verification>>,
+    result: Verification,
+}
+
+impl VerificationGuard {
+    fn new(state: Arc<watch::Sender<Verification>>) -> Self {
+        Self { state, result: Verification::Due }
+    }
+
+    fn set_result(&mut self, result: Verification) {
+        self.result = result;
+    }
+}
+
+impl Drop for VerificationGuard {
+    fn drop(&mut self) {
+        self.state.send_replace(self.result);
+    }
+}
+
+async fn run_verification(log: RaftLog, mut guard: VerificationGuard) {
     let began = Instant::now();
     let mut scrub = log.verify();
     let read_all = async {
         while scrub.step().await?.is_some() {}
         Ok::<_, StorageError>(log.has_damage())
     };
-    state.send_replace(match read_all.await {
+    guard.set_result(match read_all.await {
         Ok(false) => Verification::ValidUntil(Instant::now() + VERIFIED_FOR_MIN.max(2 * began.elapsed())),
         Ok(true) | Err(_) => Verification::Due,
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::runtime::Handle;
+
+    use super::*;
+    use crate::tasks::Tasks;
+
+    #[tokio::test]
+    async fn a_verification_whose_task_panics_is_due_again() {
+        let state = Arc::new(watch::Sender::new(Verification::Running));
+        let guard = VerificationGuard::new(Arc::clone(&state));
+        let task = Tasks::new(Handle::current()).spawn::<()>("raft_verification", async move {
+            let _guard = guard;
+            panic!("the verification has a bug");
+        });
+
+        assert!(task.await.unwrap_err().is_panic());
+        assert_eq!(*state.borrow(), Verification::Due);
+    }
 }
