@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::StreamExt;
-use quorate_client::{Aggregate, Delivery, Keyring, Message, Opener, Sealer, Unopened, Version};
+use quorate_client::{Aggregate, Client, Delivery, Keyring, Message, Opener, Sealer, Unopened, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::support::{Cluster, User, data, eventually, finish, shell, typed};
@@ -208,6 +208,11 @@ async fn use_the_sdk(cluster: &Cluster, path: &Path) {
     subscriber.next().await.unwrap().unwrap().unwrap_err().ack().await.unwrap();
     subscriber.try_close(Duration::from_secs(30)).await.unwrap();
 
+    use_sealed_streams(&client, keyring, opener).await;
+}
+
+/// Checks that a stream's events and snapshots are stored sealed, and that an aggregate is loaded from them.
+async fn use_sealed_streams(client: &Client, keyring: Keyring, opener: Opener) {
     let accounts = client.streams("accounts").keyring(keyring, opener);
     let version = accounts.append("a", Version::NONE, [Message::new("5")]).await.unwrap();
     accounts.snapshot("a", version, &Balance(50)).await.unwrap();

@@ -77,15 +77,7 @@ pub(crate) async fn serve_clients(
     let decoding = DecodingLimits::new(&limits, &metrics);
     let bounds = RequestBounds::new(limits, Arc::clone(&metrics), tokens, draining.clone()).with_caller_limits(&broker);
     let (kafka_listener, advertised_address) = listeners.kafka.unzip();
-    let options = quorate_kafka::Options {
-        auto_create_topics: kafka.auto_create_topics,
-        default_partitions: kafka.default_partitions,
-        initial_rebalance_delay_ms: kafka.initial_rebalance_delay_ms,
-        consumer_session_timeout_ms: kafka.consumer_session_timeout_ms,
-        advertised_address,
-        receive_bytes: limits.receive_bytes,
-        receiving: bounds.receiving(),
-    };
+    let options = kafka_options(kafka, advertised_address, &limits, &bounds);
     let kafka = kafka.enabled.then(|| quorate_kafka::FrontEnd::new(&broker, &context, options));
     let acceptor = transport::acceptor(&limits, metrics, stopping);
     let (incoming, accepting) = protocols::accept(listeners.client, kafka_listener, acceptor, kafka, context);
@@ -104,6 +96,24 @@ pub(crate) async fn serve_clients(
     tokio::select! {
         served = serving => Ok(served.map(drop)?),
         never = readiness.report(reporter, services, process) => match never {},
+    }
+}
+
+/// Collects the settings of the Kafka front end, whose requests share `limits.receive_bytes` with gRPC and HTTP.
+fn kafka_options(
+    kafka: KafkaConfig,
+    advertised_address: Option<String>,
+    limits: &LimitsConfig,
+    bounds: &RequestBounds,
+) -> quorate_kafka::Options {
+    quorate_kafka::Options {
+        auto_create_topics: kafka.auto_create_topics,
+        default_partitions: kafka.default_partitions,
+        initial_rebalance_delay_ms: kafka.initial_rebalance_delay_ms,
+        consumer_session_timeout_ms: kafka.consumer_session_timeout_ms,
+        advertised_address,
+        receive_bytes: limits.receive_bytes,
+        receiving: bounds.receiving(),
     }
 }
 

@@ -192,13 +192,19 @@ impl RecordReader {
             }
             let found = self.read_blocks(next, &blocks, bytes_left).await?;
             bytes_left = bytes_left.saturating_sub(total_bytes(&found));
-            next = found.last().map_or(next, StoredBatch::end_offset);
-            if is_planted(Bug::RecordSkippedAtBorder) && blocks.last().is_some_and(|last| next == last.end_offset) {
-                next = after(next, 1);
-            }
+            next = Self::resume_offset(next, &found, &blocks);
             batches.extend(found);
         }
         Ok(batches)
+    }
+
+    /// Returns the offset at which a read continues, after it has read the batches `found` in `blocks` from `from` on.
+    fn resume_offset(from: Offset, found: &[StoredBatch], blocks: &[IndexBlock]) -> Offset {
+        let next = found.last().map_or(from, StoredBatch::end_offset);
+        if is_planted(Bug::RecordSkippedAtBorder) && blocks.last().is_some_and(|last| next == last.end_offset) {
+            return after(next, 1);
+        }
+        next
     }
 
     /// Reads the batches with these log indices and base offsets, in the same order; `None` if the entry is purged.

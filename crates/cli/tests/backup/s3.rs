@@ -73,20 +73,23 @@ async fn serve(
             bucket.objects.remove(&key);
             StatusCode::NO_CONTENT.into_response()
         }
-        (Method::GET, Some(prefix)) => {
-            let rows = bucket.objects.iter().filter(|(key, _)| key.starts_with(&prefix)).map(|(key, body)| {
-                let size = body.len();
-                let time = jiff::Timestamp::now();
-                format!("<Contents><Key>{key}</Key><Size>{size}</Size><LastModified>{time}</LastModified></Contents>")
-            });
-            format!("<ListBucketResult>{}</ListBucketResult>", rows.collect::<String>()).into_response()
-        }
+        (Method::GET, Some(prefix)) => list_objects(&bucket, &prefix),
         (Method::GET, None) => match bucket.objects.get(&key) {
             Some(body) => (tags, body.clone()).into_response(),
             None => StatusCode::NOT_FOUND.into_response(),
         },
         _ => StatusCode::BAD_REQUEST.into_response(),
     }
+}
+
+/// Answers a request for the list of the objects whose keys begin with `prefix`.
+fn list_objects(bucket: &Bucket, prefix: &str) -> Response {
+    let rows = bucket.objects.iter().filter(|(key, _)| key.starts_with(prefix)).map(|(key, body)| {
+        let size = body.len();
+        let time = jiff::Timestamp::now();
+        format!("<Contents><Key>{key}</Key><Size>{size}</Size><LastModified>{time}</LastModified></Contents>")
+    });
+    format!("<ListBucketResult>{}</ListBucketResult>", rows.collect::<String>()).into_response()
 }
 
 /// Shell commands that make the stand-in the only store that a command can reach.

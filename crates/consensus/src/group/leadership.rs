@@ -12,7 +12,7 @@ use quorate_proto::internal as wire;
 use thiserror::Error;
 
 use super::{Leadership, RaftGroup};
-use crate::types::NO_REPLICA;
+use crate::types::{NO_REPLICA, Raft};
 use crate::voters::VoterSets;
 
 /// A term that never has a leader.
@@ -154,16 +154,20 @@ impl RaftGroup {
             Ok(Ok(now)) => Ok(now.leader.map_or(target, |leader| leader.id)),
             Ok(Err(error)) => Err(error),
             Err(_) => {
-                // After a failed transfer, openraft refuses writes for as long as it leads. Stop it, so that the
-                // supervisor rebuilds it as a follower and the group elects a leader.
-                let now = self.leadership();
-                if now.is_self && now.term == term {
-                    self.end_leadership();
-                    // A core that waits for its disk stops only later.
-                    let _ = tokio::time::timeout(TRANSFER_TIMEOUT, raft.shutdown()).await;
-                }
+                self.stop_after_failed_transfer(term, &raft).await;
                 Err(TransferError::Timeout(TRANSFER_TIMEOUT))
             }
+        }
+    }
+
+    /// Stops openraft if this replica still leads in `term`, because after a failed transfer it refuses writes for as
+    /// long as it leads. The supervisor then rebuilds it as a follower, and the group elects a leader.
+    async fn stop_after_failed_transfer(&self, term: u64, raft: &Raft) {
+        let now = self.leadership();
+        if now.is_self && now.term == term {
+            self.end_leadership();
+            // A core that waits for its disk stops only later.
+            let _ = tokio::time::timeout(TRANSFER_TIMEOUT, raft.shutdown()).await;
         }
     }
 

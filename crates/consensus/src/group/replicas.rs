@@ -137,18 +137,13 @@ impl RaftGroup {
         }
 
         // The new voters must be able to form a majority at once.
-        let me = self.inner.replica.get();
-        let is_ready = |id: &u64| {
-            let has_log = lag.get(id).is_some_and(|entries| *entries <= CAUGHT_UP_ENTRIES);
-            *id == me || (has_log && self.is_reachable(ReplicaId::new(*id)))
-        };
-        let ready = wanted.iter().filter(|id| is_ready(id)).count();
-        if ready * 2 <= wanted.len() || !joining.iter().all(is_ready) {
+        if !self.can_form_majority(&wanted, &joining, &lag) {
             return Err(ChangeError::NoMajority);
         }
         self.inner.peers.throttle().remove(&wanted);
 
         // A leader that is being removed passes its leadership on, and its successor continues the change.
+        let me = self.inner.replica.get();
         if !wanted.contains(&me) {
             let successors = target.iter().filter(|replica| votes(&replica.id.get()) && self.can_take_over(replica.id));
             let successor = successors.min_by_key(|replica| lag.get(&replica.id.get()).copied().unwrap_or(u64::MAX));
@@ -165,6 +160,18 @@ impl RaftGroup {
             return self.change_membership(ChangeMembers::RemoveNodes(left_over), false).await;
         }
         self.change_membership(ChangeMembers::ReplaceAllVoters(wanted), false).await
+    }
+
+    /// Whether a majority of the `wanted` voters, and all `joining` ones, are reachable and have caught up. `lag` has
+    /// the number of committed entries that each member lacks.
+    fn can_form_majority(&self, wanted: &BTreeSet<u64>, joining: &BTreeSet<u64>, lag: &BTreeMap<u64, u64>) -> bool {
+        let me = self.inner.replica.get();
+        let is_ready = |id: &u64| {
+            let has_log = lag.get(id).is_some_and(|entries| *entries <= CAUGHT_UP_ENTRIES);
+            *id == me || (has_log && self.is_reachable(ReplicaId::new(*id)))
+        };
+        let ready = wanted.iter().filter(|id| is_ready(id)).count();
+        ready * 2 > wanted.len() && joining.iter().all(is_ready)
     }
 
     async fn change_membership(&self, change: ChangeMembers<u64, Member>, retain: bool) -> Result<Change, ChangeError> {

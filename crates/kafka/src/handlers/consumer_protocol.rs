@@ -7,7 +7,7 @@ use quorate_kafka_wire::ErrorCode;
 use quorate_kafka_wire::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse, consumer_group_describe_response as described,
-    consumer_group_heartbeat_response as answered,
+    consumer_group_heartbeat_request as asked, consumer_group_heartbeat_response as answered,
 };
 use quorate_model::coordinator::GroupRejected;
 use quorate_model::coordinator::consumer::{
@@ -49,13 +49,7 @@ pub(crate) async fn consumer_group_heartbeat(
     }
 
     let map = call.session.metadata();
-    let owned = request.topic_partitions.map(|topics| {
-        let known = topics.into_iter().filter_map(|it| Some((topic_id(&map, it.topic_id)?, it.partitions)));
-        let partitions = known.flat_map(|(topic, indexes)| {
-            indexes.into_iter().filter_map(move |index| Some(PartitionId::new(topic, index.try_into().ok()?)))
-        });
-        partitions.collect()
-    });
+    let owned = request.topic_partitions.map(|topics| owned_partitions(&map, topics));
     let mut beat = Heartbeat {
         member_id: request.member_id,
         epoch: request.member_epoch,
@@ -91,6 +85,15 @@ pub(crate) async fn consumer_group_heartbeat(
         assignment,
         ..ConsumerGroupHeartbeatResponse::default()
     }
+}
+
+/// Converts the partitions that a member reports as its own. Other clusters' topics and negative indexes are left out.
+fn owned_partitions(map: &ClusterMap, topics: Vec<asked::TopicPartitions>) -> Partitions {
+    let known = topics.into_iter().filter_map(|it| Some((topic_id(map, it.topic_id)?, it.partitions)));
+    let partitions = known.flat_map(|(topic, indexes)| {
+        indexes.into_iter().filter_map(move |index| Some(PartitionId::new(topic, index.try_into().ok()?)))
+    });
+    partitions.collect()
 }
 
 fn code(error: &HeartbeatError) -> ErrorCode {

@@ -76,8 +76,13 @@ pub(crate) async fn fetch(call: &Call, request: FetchRequest) -> FetchResponse {
         }
     }
 
+    FetchResponse { responses, node_endpoints: leader_endpoints(hints), ..Default::default() }
+}
+
+/// Lists the addresses of the leaders that the response names, so that the client needs no metadata request.
+fn leader_endpoints(hints: LeaderHints) -> Vec<NodeEndpoint> {
     let endpoint = |Endpoint { node_id, host, port, rack }| NodeEndpoint { node_id, host, port, rack };
-    FetchResponse { responses, node_endpoints: hints.endpoints().map(endpoint).collect(), ..Default::default() }
+    hints.endpoints().map(endpoint).collect()
 }
 
 /// Fills in the response for a partition that was read.

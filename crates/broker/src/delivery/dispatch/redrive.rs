@@ -104,16 +104,29 @@ impl Dispatch {
         // Redriven messages may use half of the limit on unsettled messages. The other half stays free for new ones.
         let retries_max = u32::try_from(DispatchLimits::among(subscriptions).unsettled / 2).unwrap_or(u32::MAX);
         let asked: BTreeSet<u64> = messages.iter().map(|message| message.letter).collect();
-        let command = PartitionCommand::Redrive(Redrive { subscription: id, retries_max, messages }).encode();
+        let redrive = Redrive { subscription: id, retries_max, messages };
+        self.commit_redrive(partition, subscription, redrive, deadline).await?;
+
+        let taken = group.look(|machine| machine.subscriptions().redrives().letters(id)).unwrap_or_default();
+        outcome.redriven.extend(&asked & &taken);
+        Ok(outcome)
+    }
+
+    /// Commits the redrive to the partition's log. Fails if the partition no longer has the subscription.
+    async fn commit_redrive(
+        &self,
+        partition: &Partition,
+        subscription: &SubscriptionInfo,
+        redrive: Redrive,
+        deadline: Deadline,
+    ) -> Result<(), ApiError> {
+        let command = PartitionCommand::Redrive(redrive).encode();
         let executed = self.cluster.router.execute(partition.target(), command, Routing::Direct, deadline).await;
         let reply = executed.map_err(|error| self.cluster.route_error(error, partition, Routing::Direct))?;
         if !matches!(reply, Reply::Subscription(Ok(_))) {
             return Err(ApiError::subscription_not_found(&subscription.name));
         }
-
-        let taken = group.look(|machine| machine.subscriptions().redrives().letters(id)).unwrap_or_default();
-        outcome.redriven.extend(&asked & &taken);
-        Ok(outcome)
+        Ok(())
     }
 }
 

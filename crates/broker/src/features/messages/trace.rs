@@ -15,7 +15,7 @@ use quorate_model::period::duration_text;
 use quorate_model::{Executed, IndexBlock, Offset, PartitionMachine, Reason, Record, SubscriptionInfo};
 use quorate_proto::internal::FetchTraceRequest;
 use quorate_proto::v1;
-use quorate_storage::LogEntry;
+use quorate_storage::{LogEntry, StoredBatch};
 
 use self::copies::{Commits, KEPT_BYTES_MAX};
 use super::message_id;
@@ -103,22 +103,7 @@ impl Tracer<'_> {
         let stable = self.group.progress().borrow().stable.min(open.end_offset);
         let missing = || ApiError::out_of_range(&label, self.offset, start, stable);
         (start..stable).contains(&self.offset).then_some(()).ok_or_else(missing)?;
-        // Once a rewrite has copied a message, or the message has moved to the tier, the Raft log entry that appended
-        // it is purged. The message is then read from its block, and its earlier history is unknown.
-        let block = self.group.records().block_at(self.offset).await.map_err(|error| unreadable(error.into()))?;
-        let (entry, stored) = if block.is_some() {
-            let stored = self.group.read(self.offset, 1).await.map_err(unreadable)?.pop();
-            let removed = || {
-                let is_tiered = self.offset < self.group.records().local_start();
-                let cause = if is_tiered { "a deletion or an aborted transaction" } else { "compaction or erasure" };
-                let text = format!("{label}: {cause} has removed the message at offset {}", self.offset);
-                ApiError::new(Reason::MessageNotFound, text)
-            };
-            (None, stored.filter(|it| it.base_offset <= self.offset).ok_or_else(removed)?)
-        } else {
-            let found = self.group.records().entry_of(self.offset, &open).await;
-            found.map(|(entry, stored)| (Some(entry), stored)).map_err(|error| unreadable(error.into()))?
-        };
+        let (entry, stored) = self.find_batch(&open, &label).await?;
         let (_, record) =
             records(&stored, self.partition.id)?.find(|(at, _)| *at == self.offset).ok_or_else(missing)?;
         let position = self.position(&record).await.map_err(unreadable)?.ok_or_else(missing)?;
@@ -146,6 +131,28 @@ impl Tracer<'_> {
             traced.subscriptions.push(one);
         }
         Ok(traced)
+    }
+
+    /// Reads the batch that holds the message, and the Raft log entry that appended it, unless that entry is purged.
+    async fn find_batch(&self, open: &IndexBlock, label: &str) -> Result<(Option<LogEntry>, StoredBatch), ApiError> {
+        let unreadable = |error: ReadError| ApiError::from_read(error, label);
+
+        // Once a rewrite has copied a message, or the message has moved to the tier, the Raft log entry that appended
+        // it is purged. The message is then read from its block, and its earlier history is unknown.
+        let block = self.group.records().block_at(self.offset).await.map_err(|error| unreadable(error.into()))?;
+        if block.is_some() {
+            let stored = self.group.read(self.offset, 1).await.map_err(unreadable)?.pop();
+            let removed = || {
+                let is_tiered = self.offset < self.group.records().local_start();
+                let cause = if is_tiered { "a deletion or an aborted transaction" } else { "compaction or erasure" };
+                let text = format!("{label}: {cause} has removed the message at offset {}", self.offset);
+                ApiError::new(Reason::MessageNotFound, text)
+            };
+            Ok((None, stored.filter(|it| it.base_offset <= self.offset).ok_or_else(removed)?))
+        } else {
+            let found = self.group.records().entry_of(self.offset, open).await;
+            found.map(|(entry, stored)| (Some(entry), stored)).map_err(|error| unreadable(error.into()))
+        }
     }
 
     /// The first offset of the log, and the last block of the log's index, which is still being filled.

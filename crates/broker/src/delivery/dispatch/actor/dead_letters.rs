@@ -58,8 +58,7 @@ impl DispatchLoop {
         // next change of the cluster map triggers a retry.
         let topic = map.topic_by_id(policy.topic);
         let Some(topic) = topic.filter(|topic| !map.is_importing(topic.id)) else { return Ok(()) };
-        let is_revoked = |used| map.revoked(subscription, used).is_some();
-        if is_revoked(TopicUse::Read(info.topic)) || is_revoked(TopicUse::Publish(topic.id)) {
+        if self.lacks_permission(&map, info, topic) {
             return Ok(());
         }
 
@@ -86,6 +85,12 @@ impl DispatchLoop {
         let done = self.dead_letter_command(number, is_lost);
         self.letter = Some(beside(Letter { group, cluster, append, done }.send()).boxed());
         Ok(())
+    }
+
+    /// Whether the subscription has lost the permission to read its own topic or to publish to the dead-letter `topic`.
+    fn lacks_permission(&self, map: &ClusterMap, info: &SubscriptionInfo, topic: &TopicState) -> bool {
+        let is_revoked = |used| map.revoked(self.subscription, used).is_some();
+        is_revoked(TopicUse::Read(info.topic)) || is_revoked(TopicUse::Publish(topic.id))
     }
 
     /// Builds the append of the dead letter `number` to `topic`. `record` is the letter's original message.

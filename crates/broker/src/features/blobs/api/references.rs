@@ -117,11 +117,7 @@ impl References {
                     for (offset, id) in records.iter().filter_map(|(offset, it)| Some((*offset, BlobId::of(it)?))) {
                         // An imported message names this cluster's copy by the id of the original.
                         let id = BlobId { cluster: area.cluster, ..id };
-                        if self.newest.len() < IDS_MAX || inventory.contains_key(&id) {
-                            self.newest.insert(id, offset);
-                        } else {
-                            self.is_partial = true;
-                        }
+                        self.note_reference(id, offset, inventory);
                     }
                     self.bytes = self.bytes.saturating_add(stored.batch.len() as u64);
                     self.next = stored.end_offset();
@@ -144,6 +140,16 @@ impl References {
             }
         }
         Ok(())
+    }
+
+    /// Records that the message at `offset` names the blob `id`. Once `IDS_MAX` ids are recorded, a blob that isn't in
+    /// the inventory is left out, and the result is marked as partial.
+    fn note_reference(&mut self, id: BlobId, offset: Offset, inventory: &Inventory) {
+        if self.newest.len() < IDS_MAX || inventory.contains_key(&id) {
+            self.newest.insert(id, offset);
+        } else {
+            self.is_partial = true;
+        }
     }
 
     /// Whether the log should be read from its start, to notice deletions. Retention lowers the number of deleted

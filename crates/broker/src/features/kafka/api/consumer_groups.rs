@@ -116,10 +116,16 @@ impl Session {
         }
 
         groups.sort_by(|one, other| one.name.cmp(&other.name));
+        let share_groups = self.share_groups_as_listed(share_groups);
+        Ok(v1::ListConsumerGroupsResponse { groups, share_groups, next_page_token, ..response })
+    }
+
+    /// Sorts share groups by name, and reduces each to the first subscriptions that the caller may see.
+    fn share_groups_as_listed(&self, share_groups: Vec<v1::ShareGroup>) -> Vec<v1::ShareGroup> {
         let mut share_groups = Vec::from_iter(share_groups.into_iter().map(|group| self.share_group_as_seen(group)));
         share_groups.iter_mut().for_each(|group| group.subscriptions.truncate(LISTED_TOPICS_MAX));
         share_groups.sort_by(|one, other| one.name.cmp(&other.name));
-        Ok(v1::ListConsumerGroupsResponse { groups, share_groups, next_page_token, ..response })
+        share_groups
     }
 
     /// Reduces a group to the summary that a list shows: the topics that the caller may see, without their partitions.

@@ -8,7 +8,7 @@ use prost::Message as _;
 use quorate_consensus::RaftGroup;
 use quorate_model::batch::kafka::is_tombstone;
 use quorate_model::partition::streams::StreamKey;
-use quorate_model::{MessageId, Offset};
+use quorate_model::{MessageId, Offset, Record};
 use quorate_proto::v1;
 
 use super::{last_page_of, listed, page_size};
@@ -60,9 +60,7 @@ pub(super) async fn page(
         for stored in batches.into_iter().take_while(|stored| stored.end_offset() <= scope.offsets.end) {
             let (mut records, _memory) = decoder.records(&stored, partition.id).await?;
             read = (read.0 + records.len(), read.1 + records.iter().map(|(_, it)| it.data.len()).sum::<usize>());
-            records.retain(|(offset, it)| {
-                *offset >= next && it.ordering_key.starts_with(request.prefix.as_bytes()) && !is_tombstone(it)
-            });
+            records.retain(|(offset, it)| *offset >= next && is_value_with_prefix(it, &request.prefix));
 
             for records in records.chunks(LOOKUPS_AT_ONCE) {
                 let lookups = records.iter().map(|(_, it)| group.last_event(StreamKey::of(&it.ordering_key), &scope));
@@ -87,4 +85,9 @@ pub(super) async fn page(
         }
     }
     Ok(last_page_of(partition, entries))
+}
+
+/// Whether the record sets a key that begins with `prefix`. A tombstone deletes its key, so it is never listed.
+fn is_value_with_prefix(record: &Record, prefix: &str) -> bool {
+    record.ordering_key.starts_with(prefix.as_bytes()) && !is_tombstone(record)
 }

@@ -130,17 +130,27 @@ impl Session {
         let has_more = !token.is_empty();
         // An unfinished saga may have a later state on a later page.
         let if_current = |(id, saga): (MessageId, v1::Saga)| async move {
-            let is_current = !has_more
-                || saga.next.is_empty()
-                || match self.find_saga(topic, &saga.id, deadline).await {
-                    // A stream that is too long to search must not fail the whole list.
-                    Err(error) if error.reason() == Reason::SagaConflict => true,
-                    found => found?.is_some_and(|current| current.message_id == id),
-                };
+            let is_current =
+                !has_more || saga.next.is_empty() || self.is_current_saga_state(topic, &saga.id, id, deadline).await?;
             Ok::<_, ApiError>(is_current.then_some(saga))
         };
         let sagas: Vec<_> = stream::iter(listed).map(if_current).buffered(PEER_CALLS_AT_ONCE).try_collect().await?;
         Ok(v1::ListSagasResponse { sagas: sagas.into_iter().flatten().collect(), next_page_token: token, warnings })
+    }
+
+    /// Whether the message `state` holds the newest state of the saga `saga_id`.
+    async fn is_current_saga_state(
+        &self,
+        topic: &str,
+        saga_id: &str,
+        state: MessageId,
+        deadline: Deadline,
+    ) -> Result<bool, ApiError> {
+        match self.find_saga(topic, saga_id, deadline).await {
+            // A stream that is too long to search must not fail the whole list.
+            Err(error) if error.reason() == Reason::SagaConflict => Ok(true),
+            found => Ok(found?.is_some_and(|current| current.message_id == state)),
+        }
     }
 }
 
