@@ -232,7 +232,7 @@ mod tests {
             panic!("the verification has a bug");
         });
 
-        assert!(task.await.unwrap_err().is_panic());
+        assert!(task.await.is_err_and(|error| error.is_panic()));
         assert_eq!(*state.borrow(), Verification::Due);
     }
 }
