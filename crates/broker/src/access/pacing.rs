@@ -14,7 +14,7 @@ use quorate_model::access::Caller as Identity;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-/// The smallest window. A publisher that has never more in flight is light.
+/// The smallest window. A publisher counts as light as long as its bytes in flight stay below this size.
 const WINDOW_BYTES_MIN: usize = 64 << 10;
 
 /// The window, in percent of the best rate times the best latency.

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn mutated_messages_never_panic_or_log_in() {
+    fn mutated_scram_messages_never_cause_a_panic_or_a_login() {
         let password = hashed(KeyName::parse("user").unwrap(), "pencil").unwrap();
         let firsts = mutation::text(&["n,,n=user,r=x", "y,a=a=2Cb,n=a=2Cb,r=x,tokenauth=false"]);
         let lasts = mutation::text(&["c=biws,r=#,p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ="]);

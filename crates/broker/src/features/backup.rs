@@ -65,8 +65,9 @@ impl Session {
             later,
         } = map.supplement();
 
-        // A subscription is stopped if its owner has lost a permission. A caller that doesn't read owners would run it
-        // again in the copy, so the export shows it as paused.
+        // A subscription is stopped if its owner has lost a permission. A backup or mirror command that doesn't set
+        // `reads_owners` copies no owners, so the subscription would deliver again in the copy. The export therefore
+        // shows it to such a command as paused.
         for stopped in map.subscriptions.values().filter(|it| !request.reads_owners && map.any_revoked(it).is_some()) {
             Arc::make_mut(delivery_controls.entry(stopped.id).or_default()).paused = true;
         }
@@ -123,7 +124,8 @@ impl Session {
         if let MetaCommand::Access(AccessCommand { change, .. }) = &command
             && is_restorable(change)
         {
-            // The change is authorized as the caller, whoever the command names.
+            // The command may name another caller as its author. That name is ignored, and the change needs the
+            // permissions of this request's caller.
             self.change_access(change.clone(), deadline).await?;
             return Ok(v1::ImportMetadataResponse::default());
         }
@@ -155,8 +157,9 @@ impl Session {
         Ok(v1::ImportMetadataResponse::default())
     }
 
-    /// Turns a request's new log start into a gap, so that the copy keeps its log. The source of a queue has freed jobs
-    /// that the copy never got, but the copy's positions still need the older jobs that it has.
+    /// If a request would move the copy's log start beyond the end of its log, replaces that by a gap of offsets
+    /// without messages, so that the copy keeps the messages that it has. This happens when the source is a queue, and
+    /// has freed jobs before they were copied. The copy's subscriptions may still need its older jobs.
     async fn keep_log(&self, request: &mut v1::ImportPartitionRequest, deadline: Deadline) -> Result<(), ApiError> {
         let Some(start) = request.start_offset else { return Ok(()) };
         let offsets = v1::ExportPartitionRequest { group_id: request.group_id, ..Default::default() };

@@ -328,9 +328,9 @@ impl LongDelays {
         self.too_long > 0
     }
 
-    /// Refuses the request if it has a message with too long a delay. `can_retry_rest` says that the client expects
-    /// such a refusal, and sends its valid messages again. A released client would lose them, so its request is refused
-    /// only if it has none.
+    /// Refuses the request if it has a message whose delay exceeds its topic's retention. `can_retry_rest` says that
+    /// the client expects such a refusal, and then sends its valid messages again. A client of an older release would
+    /// lose those messages, so its request is refused only if it has no valid message.
     pub(crate) fn check(&self, can_retry_rest: bool) -> Result<(), ApiError> {
         let error = self.first_error.as_ref().filter(|_| can_retry_rest || self.too_long == self.messages);
         error.cloned().map_or(Ok(()), Err)

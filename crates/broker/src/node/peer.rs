@@ -42,7 +42,8 @@ pub(crate) async fn serve(
         .layer(members)
         .layer(tower::util::MapResponseLayer::new(crate::net::framing::attach_body))
         .max_concurrent_streams(PEER_STREAMS)
-        // After a brief stall, a node finds many requests that their callers have already cancelled.
+        // After a brief stall, a node finds many requests that their callers have already cancelled. With a lower limit
+        // on such streams, HTTP/2 would take them for a flood of resets, and close the connection.
         .http2_max_pending_accept_reset_streams(Some(PEER_STREAMS as usize))
         .http2_keepalive_interval(Some(PEER_KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(PEER_KEEPALIVE_TIMEOUT))

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_one_reservation_can_exceed_the_limit() {
+    fn a_reservation_may_exceed_the_memory_pools_limit_only_while_the_others_use_at_most_an_eighth() {
         let pool = MemoryPool::new(80);
         let mut first = pool.reserve();
         let mut second = pool.reserve();

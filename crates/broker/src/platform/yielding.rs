@@ -5,8 +5,8 @@ use std::sync::Arc;
 use quorate_model::BatchHeader;
 use tokio::task::{consume_budget, yield_now};
 
-/// The cost from which a step of work is costly, and takes turns with other costly steps. Costs are in the units that
-/// filters report, and this one stands for about 0.3 ms.
+/// A step of work that costs at least this much counts as costly, and takes turns with other costly steps. The unit is
+/// the one in which the evaluation of a filter reports its cost. This value stands for about 0.3 ms of processor time.
 pub(crate) const COSTLY: usize = 100_000;
 
 /// The cost that one unit of tokio's budget stands for. A task yields after 128 units.

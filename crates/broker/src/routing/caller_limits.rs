@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_claim_of_a_caller_may_have_any_size() {
+    fn a_caller_that_holds_no_other_part_of_a_limit_may_claim_any_amount_of_it() {
         let caller_limit = CallerLimits::default().of("key:a");
         let mut large = caller_limit.claim("limits.receive_bytes");
         let mut next = caller_limit.claim("limits.receive_bytes");

@@ -21,7 +21,9 @@ impl LedGroups {
         Self(led.collect())
     }
 
-    /// The response that turns the receiver's copy `sent` into this list. With `None`, it holds the complete list.
+    /// Builds the `WatchLeaders` response that brings the receiver's list of led groups up to date. `sent` is the list
+    /// that the receiver has, and the response then names only the groups that were gained, changed or lost since. With
+    /// `None`, the response has the complete list.
     pub(crate) fn response(&self, sent: Option<&Self>, map_version: u64) -> WatchLeadersResponse {
         let is_new = |group: &&LedGroup| sent.is_none_or(|sent| sent.0.get(&group.group_id) != Some(*group));
         let lost = sent.into_iter().flat_map(|sent| sent.0.keys()).filter(|group| !self.0.contains_key(*group));
@@ -56,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_has_only_the_changed_groups_and_yields_the_same_copy_as_the_complete_list() {
+    fn a_watch_leaders_update_lists_only_changed_groups_and_has_the_same_effect_as_the_full_list() {
         let before = led(&[(1, 1), (2, 1), (3, 1)]);
         let after = led(&[(1, 1), (3, 2), (4, 1)]);
         let difference = after.response(Some(&before), 7);

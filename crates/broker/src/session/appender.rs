@@ -152,7 +152,8 @@ impl Appender {
         if has_source_topic && batch.records()?.iter().any(|record| cluster.blobs.needs_registration(topic, record)) {
             cluster.blobs.register(cluster.map.current(), topic).await?;
         }
-        // An SDK before 0.3.0, which doesn't name its cluster, can't split a refused batch.
+        // An SDK before 0.3.0 can't send the valid messages of a refused batch again. Such an SDK is recognised by its
+        // requests, which lack the cluster's id.
         let rules = TopicRules::of_partition(cluster, partition, Origin::Batch);
         let batch = rules.check_batch(cluster, batch, partition, self.session.names_cluster).await?;
         if has_source_topic { self.session.check_provenance_of_batch(batch, partition.id) } else { Ok(batch) }

@@ -62,7 +62,8 @@ impl Session {
         Ok(self.metadata())
     }
 
-    /// A subscription's push URL. Only a caller who may change it sees its query, which often holds a token.
+    /// A subscription's push URL, as the caller may see it. The URL's query string often holds a token, so it is hidden
+    /// unless the caller may update the subscription.
     #[must_use]
     pub fn push_url(&self, subscription: &str, push: &Push) -> String {
         if push.url == push.url_without_query() || self.may(P::SubscriptionsUpdate, subscription) {

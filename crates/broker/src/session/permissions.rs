@@ -103,7 +103,8 @@ governed! {
         if it.adopt {
             needs.on_uses_of(&subscription.name);
         }
-        // Setting a filter reveals message content, through which messages match.
+        // A caller who sets a filter can learn the content of messages by watching which of them match. So that needs
+        // the permission to read the topic.
         if is_meant(it.update_mask.as_ref(), "filter", !subscription.filter.is_empty()) {
             needs.on_topic_of(P::TopicsRead, &subscription.name);
         }

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn elections_and_single_timeouts_are_no_failure_of_the_exchange() {
+    async fn elections_and_single_timeouts_do_not_count_as_a_failure_to_update_the_nodes_quota_shares() {
         let passing: [Answers; 3] = [
             // The leader dies, which this node notices after four exchanges.
             |number| timed_out(number < 4),

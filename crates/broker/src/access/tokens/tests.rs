@@ -284,7 +284,7 @@ async fn keys_are_reloaded_before_a_token_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_keys_cause_a_limited_number_of_loads_and_waiting_requests() {
+async fn tokens_with_unknown_signing_keys_cause_few_key_reloads_and_only_a_limited_number_may_wait() {
     let directory = tempfile::tempdir().unwrap();
     let tokens = tokens(directory.path(), &set(&[Signer::ec().jwk(&json!({"kid": "a"}))])).unwrap();
     tokio::spawn(Arc::clone(&tokens).follow());

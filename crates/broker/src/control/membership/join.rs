@@ -171,8 +171,9 @@ fn describe_node(config: &Settings, addresses: &Addresses, identity: &NodeIdenti
     }
 }
 
-/// Asks to join. That also registers the node's feature level, which must not end a held upgrade. So a node that holds
-/// one offers the level of its saved map first, and a higher one only if the cluster refuses that as outdated.
+/// Asks to join, which also registers the node's feature level. With `cluster.hold_upgrade`, that must not raise the
+/// cluster's level. So such a node first offers the level of its saved cluster map, and a higher level only if the
+/// cluster refuses that as outdated.
 async fn ask_with_lowest_level(
     env: &Arc<dyn Env>,
     storage: &Storage,

@@ -1,4 +1,6 @@
-//! Holds an upgrade: the node registers the cluster's feature level instead of its own (docs/design/versions.md).
+//! Implements `cluster.hold_upgrade` (docs/design/versions.md). A node with that setting *holds* an upgrade: although
+//! it runs a newer version, it registers the cluster's present feature level instead of its own. The cluster then
+//! doesn't use the newer version's features until an operator finishes the upgrade.
 //!
 //! The cluster's level is the lowest that its nodes have registered, so older versions need not know of a hold.
 

@@ -195,8 +195,9 @@ impl Lookup<'_> {
         }
     }
 
-    /// Whether a message that looks acknowledged may really have been skipped. The subscription's record of how its
-    /// messages ended can lag behind a change of its filter.
+    /// Whether a message that looks acknowledged may really have been skipped by the filter. The subscription's
+    /// replicated state records how each settled message has ended, but learns of a new filter only some time after the
+    /// change.
     fn is_end_unknown(&self, message: &Message) -> bool {
         let map = self.dispatch.cluster.map.current();
         if map.writable_level() < ENDS_LEVEL {

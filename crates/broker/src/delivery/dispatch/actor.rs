@@ -1,4 +1,7 @@
 //! The dispatch actor: serves one subscription in one partition while this node leads it.
+//!
+//! Two terms recur here. A *settlement* is the log entry that records the acks, nacks and skipped messages since the
+//! last such entry. A *lane* is a partition's messages of one priority, with or without a delay.
 
 mod accounting;
 mod clock;

@@ -3,6 +3,9 @@
 //! An actor evaluates the filter for the messages that it reads, and settles those that don't match. For unread
 //! messages, the filter is evaluated when statistics are requested, and the result is cached. That settles nothing,
 //! because a later change of the filter still applies to those messages.
+//!
+//! Messages with a priority or a delay are tracked in separate *lanes*, by priority. All other messages form "the log's
+//! own lane".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,5 +1,8 @@
 //! Creates the state of a queue's new subscription that names no start position. It starts with the jobs that no
 //! consumer has handled, so the partition's leader must first know which those are (docs/design/retention.md).
+//!
+//! A queue's messages are called *jobs*, and a job is *handled* once any consumer has acknowledged it. To *begin* a
+//! subscription is to create its state in a partition.
 
 use quorate_consensus::RaftGroup;
 use quorate_model::{ClusterMap, PartitionCommand, SubscriptionId};

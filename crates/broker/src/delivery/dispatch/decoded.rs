@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn many_partitions_stay_within_the_limit_and_keep_the_newest_batches() {
+    fn the_cached_batches_of_many_partitions_stay_within_the_nodes_limit_and_the_newest_are_kept() {
         let all = DecodedBatches::new(10 << 20);
         let caches: Vec<_> = (0..100).map(|group| all.of(GroupId::new(group), false)).collect();
         caches.iter().for_each(|cache| cache.insert(&batch(0, 1 << 20)));

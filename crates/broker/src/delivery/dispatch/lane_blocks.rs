@@ -1,5 +1,8 @@
 //! [`LaneBlocks`]: cached summaries of the index rows of messages with a priority or a delay, so that a large backlog
 //! isn't read again for each count.
+//!
+//! A *lane* is a partition's messages of one priority, with or without a delay. A *block* is the summary of a range of
+//! one lane's index rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

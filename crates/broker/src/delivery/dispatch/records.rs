@@ -1,5 +1,8 @@
 //! Reads a partition's messages for an actor. Decoded batches stay in the node's cache, because messages that were
 //! read ahead are usually delivered soon, and other subscriptions read them too.
+//!
+//! A *lane* is a partition's messages of one priority, with or without a delay. Messages that have neither form the
+//! log's own lane. Every other lane has an index, with one row for each of its messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

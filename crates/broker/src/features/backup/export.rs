@@ -2,6 +2,9 @@
 //!
 //! The log ends at its stable offset unless the caller asks for more. Placeholders replace the records of aborted Kafka
 //! transactions.
+//!
+//! The *positions* of a partition are the states of its subscriptions, which say what each has settled. A *copy* is a
+//! backup or a mirror of the partition.
 
 mod batches;
 

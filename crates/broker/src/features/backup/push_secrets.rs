@@ -45,8 +45,9 @@ impl Session {
     ) -> Vec<String> {
         let mut hidden = Vec::new();
         for info in map.subscriptions.values() {
-            // An older mirror repeats its import until the copy looks like the source. If the source hides a secret
-            // from that mirror, the copy must hide its own too.
+            // A mirror command from before 0.3.0 repeats its import until the copy's export equals the source's. So if
+            // the source cluster hides a subscription's secret from that command, this cluster, as the copy, must hide
+            // the secret too.
             let is_unseen = is_older_command && map.has_unseen_push_secret(info);
             let controls = all.get_mut(&info.id).filter(|_| is_unseen || !self.exports_push_secret(map, &info.name));
             if controls.is_some_and(|controls| Arc::make_mut(controls).hide_push_secrets()) {

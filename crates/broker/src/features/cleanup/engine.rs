@@ -1,4 +1,8 @@
 //! [`CleanupStatus`]: the progress of this node's tasks for queues, rewrites and erasure, for status and metrics.
+//!
+//! A *rewrite* removes messages from the middle of a log: it copies the others to a new log, and drops the old one. An
+//! *erasure* removes deleted messages and resources from the files of all nodes. A queue's messages are called *jobs*,
+//! and a job is *handled* once any consumer has acknowledged it.
 
 pub(crate) mod holds;
 

@@ -1,6 +1,9 @@
 //! Moves older messages to the tier, and keeps its objects in step with retention and erasure (docs/design/tier.md).
 //!
 //! Each led partition with a tier has one worker per term, which takes its steps one after another.
+//!
+//! The *tier* is the object store that holds older messages in place of the nodes' disks. A partition's *manifest* is
+//! the file in that store which lists its objects.
 
 mod check_budget;
 mod checking;

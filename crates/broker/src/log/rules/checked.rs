@@ -38,14 +38,14 @@ impl Checked<Vec<Record>> {
         self.0.into_iter().map(Checked)
     }
 
-    /// Encodes the records as one batch without a producer stamp.
+    /// Encodes the records as one batch that has no producer id and sequence number.
     pub(crate) fn encode(&self, to: PartitionId) -> Result<Checked<RecordBatch>, BatchError> {
         RecordBatchBuilder::new(to, CodecChoice::WhenItPays, None).build_with(&self.0).map(Checked)
     }
 }
 
 impl Checked<RecordBatchBuilder> {
-    /// Begins a batch without a producer stamp.
+    /// Begins a batch that has no producer id and sequence number.
     pub(crate) fn builder(to: PartitionId) -> Self {
         Self(RecordBatchBuilder::new(to, CodecChoice::WhenItPays, None))
     }

@@ -51,7 +51,7 @@ fn a_long_delay_refuses_a_batch_with_valid_messages_only_if_its_client_can_send_
 }
 
 #[test]
-fn a_released_clients_acks_are_not_refused_for_a_long_delay() {
+fn an_older_clients_transaction_with_acks_is_not_refused_for_a_delay_beyond_the_retention() {
     let name = TopicName::parse("reminders").unwrap();
     let mut delays = LongDelays::default();
     delays.add(&rules(&name, Origin::Transaction), &delayed(9_000));

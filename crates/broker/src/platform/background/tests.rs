@@ -173,7 +173,7 @@ async fn a_lasting_failure_is_reported_until_it_ends_in_each_form_of_task() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_of_leader_is_no_failure() {
+async fn an_error_from_a_change_of_leader_does_not_count_as_a_failure_of_a_background_task() {
     let planted = Planted::new(0);
     planted.background.every("task", SECOND, planted.clone(), |planted, (): &mut ()| {
         planted.is_faulty();

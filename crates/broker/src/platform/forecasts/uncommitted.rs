@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_with_many_partitions_does_not_hide_another_group() {
+    fn a_consumer_group_with_many_uncommitted_partitions_does_not_keep_another_from_being_watched() {
         let uncommitted = Uncommitted::default();
         let ids = (0..).map(partition).take(TRENDS_MAX).collect::<Vec<_>>();
         let groups = [("large", ids.clone()), ("small", vec![partition(7)])];

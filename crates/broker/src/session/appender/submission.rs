@@ -33,8 +33,8 @@ pub(super) struct PartitionLocks {
 pub(super) struct Submission {
     pub(super) partition: Partition,
     pub(super) batch: Checked<RecordBatch>,
-    /// The producer's scope, as in [`Append::of_client`]. Without a scope, a batch with a producer stamp can't be
-    /// merged.
+    /// The number that stands for the caller, and keeps its producer ids apart from equal ids of other callers; see
+    /// [`Append::of_client`]. Without it, a batch that has a producer id can't be merged with other batches.
     pub(super) scope: Option<u64>,
     pub(super) arrived: Instant,
     pub(super) lock: Arc<Mutex<()>>,

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_timeout_names_the_limit_only_if_the_limit_caused_it() {
+    async fn a_timeout_error_mentions_the_nodes_cap_on_timeouts_only_if_that_cap_caused_it() {
         for (asked, is_capped) in [(None, true), (Some("2M"), true), (Some("30S"), false), (Some("5S"), false)] {
             let mut metadata = MetadataMap::new();
             if let Some(asked) = asked {

@@ -46,8 +46,9 @@ impl ImbalanceTimer {
         let now = Instant::now();
         // If a node was added, drained or lost, the cluster is balanced without waiting.
         let has_other_nodes = self.balanced_nodes.as_ref() != Some(&nodes);
-        // A new leader doesn't know whether the nodes have changed. It doesn't wait either, but it tolerates the usual
-        // slack in the numbers of leaders.
+        // A new leader of the metadata group doesn't know whether the nodes have changed, so it doesn't wait either.
+        // But only a known change of the nodes makes the plan even out the nodes' numbers of leaderships as exactly as
+        // possible. Otherwise small differences are tolerated.
         let is_exact = has_other_nodes && self.balanced_nodes.is_some();
         let all = plan(if is_exact { Movable::AnyWithoutSlack } else { Movable::Any });
         if all.is_empty() {

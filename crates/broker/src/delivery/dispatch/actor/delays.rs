@@ -3,6 +3,9 @@
 //! A release is a log entry that declares the delayed messages up to some time as due. A leader delivers a delayed
 //! message only after such an entry has been committed. A message that is published later is placed after that time in
 //! its lane, so it can't appear at a position that a subscription has already passed.
+//!
+//! A *lane* is a partition's messages of one priority, with or without a delay. Delayed messages are ordered in their
+//! lane by their due time.
 
 use std::time::Duration;
 

@@ -148,7 +148,9 @@ impl InitialState {
         let log_start = progress.borrow().log_start;
 
         let is_stopped = map.borrow().delivery_revoked(&info).is_some();
-        // Only a subscription of the Pub/Sub API has a document in the catalog.
+        // A subscription of Google's Pub/Sub API takes the time of a Kafka record's append as its publish time; see
+        // `Records::new`. Such a subscription is recognised by its document in the cluster map's catalog, where the
+        // Pub/Sub front end stores its own settings. No other subscription has one.
         let uses_append_time = map.borrow().catalog.get(Kind::Subscription, info.name.as_str()).is_some();
         let records = actor.siblings.records(uses_append_time);
         let filtering = Filtering::of(&info, actor.partition.clone(), Arc::clone(&actor.cluster.metrics));

@@ -1,4 +1,7 @@
 //! Reads ahead for the dispatcher: the next messages of a lane, or those of an ordering key whose queue overflowed.
+//!
+//! A *lane* is a partition's messages of one priority, with or without a delay. The *tier* is the object store that
+//! holds older messages in place of the nodes' disks.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,4 +1,6 @@
-//! Carries out a rewrite: chooses the survivors, copies them, verifies the copies, and switches to them.
+//! Carries out a rewrite, which removes messages from the middle of a log by copying the others to a new log. It
+//! chooses the records that stay (the *survivors*), copies them, verifies the copies, and switches the partition to
+//! them.
 
 use std::ops::Range;
 

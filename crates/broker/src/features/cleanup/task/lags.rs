@@ -17,7 +17,8 @@ use crate::platform::error::ApiError;
 
 /// The longest time that readers at the end of the log get to see every record before it is compacted.
 const LIVE_READERS_MS: u64 = 60_000;
-/// For how long an erasure, or a deletion that needs ranges, waits for a compaction that a subscription blocks.
+/// For how long a compaction that a subscription blocks may hold up more urgent work: an erasure, or the rewrite that a
+/// partition needs because it tracks too many ranges of deleted messages.
 const URGENT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The most partial compactions within one maximum lag. Without this limit, each record that reaches that lag behind a
 /// stopped subscription would cause a compaction of its own.
@@ -251,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_that_nothing_waits_for_becomes_partial_only_at_its_maximum_lag_and_is_never_aborted() {
+    fn compaction_that_delays_no_urgent_work_becomes_partial_only_at_its_maximum_lag_and_is_never_aborted() {
         let waiting = WaitingCompaction { waits_for_lag: true, may_limit: true, ..WaitingCompaction::default() };
 
         assert_eq!(waiting.partial_age_ms(&RULES, false), None);

@@ -1,6 +1,9 @@
 //! Decides how far a partition may free its settled messages, and whether it trims, rewrites or waits for that.
 //!
 //! The functions here read no clock and no partition. `queues` collects their inputs, and acts on the results.
+//!
+//! A *trim* removes whole segments from the start of the log. A *rewrite* can also remove messages from the middle, but
+//! has to copy all others to a new log.
 
 use quorate_model::Offset;
 
@@ -123,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn short_space_ends_the_topics_retention_of_settled_messages_but_not_that_of_a_subscription() {
+    fn lack_of_space_ends_the_topics_retention_of_settled_messages_but_not_that_of_a_subscription() {
         let old_ms = |subscriptions_ms: u64, is_short: bool| {
             RemovalTimes::of(300, subscriptions_ms, is_short, Some(1_000), u64::MAX).old_ms
         };

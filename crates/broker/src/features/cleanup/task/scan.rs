@@ -24,7 +24,8 @@ const READ_BYTES: u64 = 256 << 10;
 const READ_RATE_FACTOR: u64 = 4;
 /// A scan lets other tasks run after this many records.
 const RECORDS_PER_TURN: usize = 256;
-/// The least urgency of a rewrite that a queue waits for. At this urgency, the rewrite runs for half of the time.
+/// The lowest urgency of a rewrite that frees a queue, or that such a rewrite waits for. Urgency shortens the pauses of
+/// background work: 0 means the full pauses, and 1 means none. At this urgency, the rewrite runs for half of the time.
 const FREEING_URGENCY: f64 = 0.75;
 
 /// One attempt at the rewrite that is running.
@@ -101,7 +102,8 @@ impl<'a> Attempt<'a> {
     pub(super) async fn pace(&self) {
         // The growth is measured in bytes, because the offsets of a compacted log are sparse.
         let grown = self.led.group.progress().borrow().bytes as f64 / self.log_bytes as f64 - 1.0;
-        // The log of a full queue can't grow, because its publishers wait for the rewrite. So it gets a least urgency.
+        // A full queue refuses publishers until the rewrite has freed space, so its log doesn't grow, and growth alone
+        // would never shorten the pauses. Its urgency is therefore at least `FREEING_URGENCY`.
         let frees = self.freed.is_some() || self.has_waiting_queue.load(Ordering::Relaxed);
         self.pacer.step(Urgency(if frees { grown.max(FREEING_URGENCY) } else { grown })).await;
     }

@@ -1,4 +1,5 @@
-//! Begins rewrites, and decides when their copying may start.
+//! Begins rewrites, and decides when their copying may start. A rewrite removes messages from the middle of a log: it
+//! copies the others to a new log, and drops the old one.
 
 use std::time::Duration;
 
@@ -165,7 +166,8 @@ impl LedPartition<'_> {
         let has_staged =
             erases && self.look(PartitionMachine::may_store_staged) && !is_planted(Bug::ErasureSkipsStaged);
         if has_staged && self.has_rewrite_kinds() && !self.look(PartitionMachine::tracks_staged) {
-            // The next erasure then needs no rewrite, unless the partition stages further messages.
+            // From now on, the partition tracks which log entries hold outbox entries or half messages. The next
+            // erasure then needs no rewrite for them, unless the partition has stored further ones.
             self.propose(CleanupStep::TrackStaged).await?;
         }
 

@@ -1,4 +1,7 @@
 //! [`Usage`]: finds all messages of a queue that a subscription or a snapshot needs, and estimates their sizes.
+//!
+//! Such a subscription or snapshot is called a *holder*. Messages with a priority or a delay are tracked in separate
+//! *lanes*, whose index must be searched for them.
 
 use std::ops::Range;
 

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_is_counted_until_it_has_had_no_refusal_for_five_minutes() {
+    async fn a_refused_kafka_client_is_remembered_until_it_has_had_no_refusal_for_five_minutes() {
         let clients = RefusedClients::default();
         for _ in 0..3 {
             clients.note(None, "ingester", "Fetch version 3", ClientRefusal::TooOld);

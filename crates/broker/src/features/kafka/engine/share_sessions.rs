@@ -29,8 +29,12 @@ const HELD_BYTES: usize = 2 * size_of::<((PartitionId, Offset), HeldRecord)>();
 /// while the node has no memory left.
 const HELD_RESERVED: usize = 16;
 
-/// For how long a member gets no other record after a record that goes alone, and no such record after any other. A
-/// record that is held for longer counts as a long job, which must not stop a member that works on several.
+/// For how long a record with few attempts left is kept apart from a member's other records. For this time after such a
+/// record was sent, the member gets no other record. For this time after any record was sent, the member gets no record
+/// with few attempts left. Both waits end when the earlier record is acknowledged.
+///
+/// A record that is held for longer counts as a long job, which must not stop a member that works on several records at
+/// once.
 const ISOLATION_TIME: Duration = Duration::from_secs(5);
 
 /// Identifies a session. The key includes the caller, so that no caller can reach another caller's sessions.
@@ -74,7 +78,8 @@ pub(crate) struct SessionState {
     pub(crate) epoch: i32,
     /// Whether the member has acknowledged a record in this session.
     pub(crate) has_acknowledged: bool,
-    /// Whether the last fetch has found a record that goes alone. The next fetch then takes only one record.
+    /// Whether the last fetch has found a record with so few attempts left that it must be sent without other records.
+    /// The next fetch then takes only one record.
     pub(crate) expects_alone: bool,
     partitions: BTreeSet<PartitionId>,
     held: BTreeMap<(PartitionId, Offset), HeldRecord>,

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn one_early_publish_time_does_not_lower_the_time_of_its_partition() {
+    fn one_message_with_an_early_publish_time_does_not_move_its_partition_back_in_a_newest_first_list() {
         let times = [(0, 500), (1, 510), (2, 7)];
         let entries = Vec::from_iter(times.map(|(offset, publish_ms)| Entry { offset, publish_ms, bytes: None }));
         let window = Window { offsets: 0..3, messages_max: FIRST_WINDOW_MESSAGES };

@@ -1,7 +1,8 @@
-//! Turns the deliveries of a step's subscription into tokens.
+//! Turns the deliveries of a step's subscription into tokens. A token names one delivery of a saga's step, and a worker
+//! presents it to claim an attempt of that step.
 //!
-//! A delivery is acknowledged only once the saga has a state with a later turn, which is a new message. So an
-//! unfinished saga always has an unsettled message, which reaches a worker.
+//! A saga's states are numbered by their `turn`, and each state is a message. A delivery is acknowledged only once the
+//! saga has a state with a later turn. So an unfinished saga always has an unsettled message, which reaches a worker.
 
 use std::time::Duration;
 

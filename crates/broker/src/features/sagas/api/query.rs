@@ -128,7 +128,8 @@ impl Session {
         listed.sort_by_key(|(id, _)| (id.partition_id(), id.offset));
         let topic = topic.as_str();
         let has_more = !token.is_empty();
-        // An unfinished saga may have a later state on a later page.
+        // If more pages follow, an unfinished saga may have a later state on one of them. So its current state is
+        // looked up, and the saga is listed here only if that is the state on this page.
         let if_current = |(id, saga): (MessageId, v1::Saga)| async move {
             let is_current =
                 !has_more || saga.next.is_empty() || self.is_current_saga_state(topic, &saga.id, id, deadline).await?;

@@ -24,12 +24,16 @@ use crate::session::Session;
 /// failure, unless its subscription has a retry policy.
 const OUTAGE: Duration = Duration::from_secs(4);
 
-/// The pause after a failure that doesn't count.
+/// The pause before the next attempt, after a failure that doesn't use up one of the step's attempts.
 pub(super) const UNCOUNTED_PAUSE: Duration = Duration::from_secs(1);
 
 impl Session {
-    /// Reports a failed attempt to the dispatcher, and returns whether it counts against the step's attempts. It counts
-    /// unless the dispatcher defers it, so also if no answer comes, as after a change of leader.
+    /// Reports a failed attempt to the dispatcher of the step's subscription, and returns whether the failure uses up
+    /// one of the step's attempts.
+    ///
+    /// The dispatcher answers `Deferred` if the failure shouldn't count, for example because its circuit breaker
+    /// suspects an outage, or because this was the last attempt and another worker may succeed. In all other cases the
+    /// failure counts, even if the dispatcher doesn't answer, as after a change of leader.
     pub(super) async fn counts_failure(
         &self,
         bus: &str,

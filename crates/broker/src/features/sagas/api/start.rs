@@ -1,4 +1,7 @@
 //! Starts sagas, and creates the topics and subscriptions that a bus lacks, with the caller's permissions.
+//!
+//! A *bus* is the part of an SDK that offers events, tasks, requests and sagas. Its sagas are stored in the topic
+//! `BUS.sagas`, where `BUS` is the name of the bus.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

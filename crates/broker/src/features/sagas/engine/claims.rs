@@ -4,6 +4,9 @@
 //! claim from when it first sees it. So clocks must run at the same rate, but needn't be synchronised.
 //!
 //! A worker can't report while the partition can't commit. All timers therefore restart after such an outage.
+//!
+//! A *claim* is the state that is appended to a saga before a worker runs an attempt of a step. It keeps other workers
+//! from running that step until the attempt is reported or the claim's timer has run out.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -134,7 +134,8 @@ impl Times {
         changes.take_while(|change_ms| *change_ms <= until_ms).filter_map(skipped_at).sum()
     }
 
-    /// The time that the clocks of the schedule's zone show at an instant. `None`: it has no times of day.
+    /// The time that the clocks of the schedule's zone show at an instant. `None` if the schedule names no times of
+    /// day, as with an interval or a cron expression that matches every hour.
     pub(crate) fn local_time(&self, time_ms: u64) -> Option<u64> {
         let (_, zone) = self.times_of_day()?;
         on_clocks_of(zone, time_ms)
@@ -262,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expression_must_match_in_each_leap_year() {
+    fn a_cron_expression_must_have_an_occurrence_at_least_in_each_leap_year() {
         let recurs = |expression| parsed(expression, "Europe/Berlin").unwrap().recurs();
         assert_eq!(["0 0 29 2 *", "@yearly", "0 0 30 2 *", "0 0 * 2 1#5"].map(recurs), [true, true, false, false]);
     }
@@ -299,7 +300,7 @@ mod tests {
         })]
 
         #[test]
-        fn a_cron_expression_in_several_steps_publishes_and_misses_the_same_as_an_interval_in_one(
+        fn after_downtime_a_cron_expression_publishes_and_misses_the_same_occurrences_as_an_equal_interval(
             minutes in 995_u64..1_110,
             extra_ms in 0..MINUTE,
             limit in 0_u32..100,
@@ -317,7 +318,7 @@ mod tests {
         }
 
         #[test]
-        fn no_expression_panics(expression in "([-0-9*/,LW#?+@a-z]{1,6} ){4}[-0-9*/,LW#?+a-z]{1,6}") {
+        fn no_cron_expression_causes_a_panic(expression in "([-0-9*/,LW#?+@a-z]{1,6} ){4}[-0-9*/,LW#?+a-z]{1,6}") {
             if let Ok(times) = parsed(&expression, "Pacific/Apia") {
                 prop_assert!(times.after(u64::MAX).is_none() && times.after(1 << 40).is_none_or(|next| next > 1 << 40));
             }

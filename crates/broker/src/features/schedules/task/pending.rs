@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_period_that_a_wrong_clock_has_ended_drops_no_later_occurrence() {
+    fn a_pause_that_a_wrong_clock_has_dated_in_the_future_drops_no_occurrence_after_the_resume() {
         let periods = [EndedPeriod { timing: Timing::Interval(HOUR), since_ms: DAY, until_ms: DAY + 1_000 * HOUR }];
         let resumed = schedule(Timing::Interval(HOUR), DAY + MINUTE);
         assert_eq!(Stored::default().visit(resumed, &periods, DAY + HOUR), [DAY + HOUR]);

@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_lists_the_messages_with_its_fault_or_all_if_there_are_many_faults() {
+    fn a_refused_batch_lists_the_messages_with_its_first_schema_error_or_all_invalid_ones_if_many_differ() {
         let positions = |found: Vec<(usize, String)>| Some(refusal(&found)?.fact("positions")?.to_owned());
         let few = [(0, "a"), (1, "a"), (2, "a"), (3, "b"), (7, "a")].map(|(at, why)| (at, why.to_owned()));
         assert_eq!(positions(few.into()).as_deref(), Some("0-2,7"));

@@ -119,14 +119,14 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_definition_may_have_a_number_that_a_later_revision_has_reserved() {
+    fn a_stored_protobuf_revision_may_use_a_field_number_that_a_later_revision_has_reserved() {
         assert!(fits(&["int32 a = 1;", "reserved 1;"], "int32 a = 1;"));
         assert!(!fits(&["reserved 1;"], "int32 a = 1;"));
         assert!(fits(&["reserved 1;", "int32 a = 1;"], "int32 a = 1; bool b = 2;"));
     }
 
     #[test]
-    fn the_encoding_of_a_schema_of_level_5_is_stable() {
+    fn the_stored_encoding_of_a_schema_with_the_fields_of_feature_level_5_is_stable() {
         let id = "r".to_owned();
         let definition = "d".to_owned();
         let message_name = "M".to_owned();

@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_link_limits_prefetching_to_what_it_carries_in_two_seconds() {
+    fn prefetching_from_the_tier_is_limited_to_what_the_link_to_the_store_carries_in_two_seconds() {
         let limit = |blocks, ms| prefetch_limit(blocks * PERMIT_BYTES, Duration::from_millis(ms)) / PERMIT_BYTES;
         assert_eq!([limit(1, 2_000), limit(32, 64_000)], [1, 1], "1 Mbit/s");
         assert!(limit(4, 1_100) > 4, "a store that only answers late gets more requests at once");

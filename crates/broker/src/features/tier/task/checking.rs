@@ -16,7 +16,8 @@ use crate::features::tier::engine::status::TierBlocker;
 use crate::platform::error::ApiError;
 use crate::platform::settings::StoredObject;
 
-/// For how long the check before a purge trusts an object that it has read back, and doesn't read it again.
+/// Before uploaded messages are purged from the local log, their objects are read back from the store. If that check
+/// has to be repeated, an object that was found intact within this time isn't read again.
 const READ_BACK_VALIDITY: Duration = Duration::from_secs(3_600);
 
 /// The most damaged objects that a status names, and the most that one check reads.

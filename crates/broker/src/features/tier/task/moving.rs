@@ -82,8 +82,9 @@ impl TierPass<'_> {
             deleted::register(self.tier, self.cluster, self.led.group.id()).await?;
         }
         if !self.state().is_used() {
-            // A fence marks the tier as used, so the partition has a worker from now on. That worker deletes the
-            // objects of this upload if it fails, even if the topic no longer has a local retention.
+            // The step `Fence` raises the version of the partition's tier, which marks the tier as used. So the
+            // partition has a worker from now on. That worker deletes the objects of this upload if it fails, even if
+            // the topic no longer has a local retention.
             self.propose(TierStep::Fence(0)).await?;
         }
         let (version, manifest) = self.manifest().await?;

@@ -176,7 +176,8 @@ impl TierPass<'_> {
         let unreadable =
             |_| TierBlocker::Configuration(format!("node {} can't read its tier.key_file", led.cluster.node));
         self.tier.reload_keys().map_err(unreadable)?;
-        // Once this fence is applied here, all deletions that were committed before it are applied too.
+        // The step `Fence` is a log entry that raises the tier's version. Once this replica has applied it, it has also
+        // applied all deletions that were committed before it.
         self.propose(TierStep::Fence(0)).await?;
 
         let mut next = Offset::ZERO;

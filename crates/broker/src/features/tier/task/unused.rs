@@ -54,8 +54,8 @@ impl TierPass<'_> {
         let is_sabotaged = is_planted(Bug::TierKeepsOrphans) || is_planted(Bug::TierDeletesLaterVersions);
         if let Some(newest) = newest.filter(|newest| *newest >= self.state().version && !is_sabotaged) {
             // An object has a version that isn't committed: its upload was given up, or a restore has lost later
-            // versions. The fence moves the tier past that version, so no manifest can name the object any more. A
-            // deposed leader fails here.
+            // versions. The step `Fence` raises the tier's version beyond the object's, so that no later manifest can
+            // name the object. A deposed leader can't commit that step, and fails here.
             self.propose(TierStep::Fence(newest)).await?;
         }
         let state = self.state();

@@ -1,4 +1,8 @@
 //! Pulls records for a share session, from the partitions that this node leads.
+//!
+//! A record that is being retried and has few attempts left *goes alone*: it is sent in a response without any other
+//! record. If it crashes its consumer, it then doesn't use up the attempts of other records. [`plan::goes_alone`]
+//! decides which records those are.
 
 mod plan;
 
@@ -37,9 +41,10 @@ use crate::session::{Admission, Session};
 /// The shortest wait of a fetch whose member must first acknowledge a record.
 const ACK_PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// The longest random delay before a record that goes alone is sent to a member that has acknowledged nothing yet.
-/// After a member's crash, each node has such a record ready. Without the delay, they would all reach the next member
-/// together.
+/// The longest random delay before a member that hasn't acknowledged anything in its session gets a record that has few
+/// attempts left, and is therefore sent without other records. After a member's crash, each node has such a record
+/// ready. Without the delay, the nodes would all send theirs to the next member at the same moment, and one record that
+/// crashes it would cost all of them an attempt.
 const STAGGER_MS_MAX: u64 = 300;
 
 /// The limits of one fetch.
@@ -103,7 +108,8 @@ struct AttachedConsumer {
 }
 
 impl Source {
-    /// Applies [`plan::goes_alone`] to a delivery of this subscription.
+    /// Whether a delivery of this subscription has so few attempts left that it must be the only record in its
+    /// response. See [`plan::goes_alone`].
     fn goes_alone(&self, delivery: &Delivery) -> bool {
         let max_attempts = self.subscription.dead_letter.as_ref().map(|policy| policy.max_attempts);
         plan::goes_alone(delivery.attempt, delivery.last_error == RELEASED, max_attempts)
@@ -132,7 +138,8 @@ impl Session {
             let mut fetched = ShareFetched::default();
             let sources = self.sources(request, &mut fetched).await;
 
-            // A member that has just got a record alone gets no other until it has acknowledged that record.
+            // If the member has just got a record that goes alone, it gets no other until it has acknowledged that
+            // record, or has held it for `ISOLATION_TIME`.
             let records_max = {
                 let mut state = request.session.state.lock();
                 let wanted = limits.records_max.min(if state.expects_alone { 1 } else { ACK_IDS_MAX });

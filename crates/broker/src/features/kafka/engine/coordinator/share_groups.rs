@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_member_gets_a_new_epoch_only_for_a_new_assignment_or_coordinator() {
+    async fn a_share_group_member_gets_a_new_epoch_only_for_a_new_assignment_or_coordinator() {
         let state = SoftState::new(0);
         let reads = Reads::new(1, 1 << 20);
         let epochs =

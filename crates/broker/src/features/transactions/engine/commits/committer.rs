@@ -47,7 +47,7 @@ struct PendingCommit {
 /// The answer to a request that wasn't refused.
 pub(super) enum Answer {
     Accepted(Arc<Entry>, Vec<MessageLocation>),
-    /// An earlier request has done the same.
+    /// The request repeats an earlier one, which has already been carried out.
     Repeated,
 }
 

@@ -1,6 +1,9 @@
 //! The decisions of a share fetch: how long it waits for deliveries, and which of them it sends to the member.
 //!
 //! The functions here read no clock and no session. The parent module collects their inputs, and acts on the results.
+//!
+//! A delivery *goes alone* if it must be the only record in its response, because the record has few attempts left and
+//! may be one that crashes its consumer. See [`goes_alone`].
 
 use std::time::Duration;
 
@@ -124,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn fetch_with_records_waits_a_tenth_of_the_lock_and_only_lingers_once_it_has_enough_bytes() {
+    fn fetch_with_records_waits_a_tenth_of_the_lock_duration_and_only_briefly_once_it_has_enough_bytes() {
         let now = Instant::now();
         let later = now + Duration::from_secs(1);
         let mut wait = FetchWait::new(LIMITS, false, now);
@@ -150,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn last_attempt_goes_alone_and_after_a_possible_crash_so_does_the_attempt_before() {
+    fn record_is_sent_without_others_at_its_last_attempt_and_after_a_possible_crash_at_the_one_before() {
         assert_eq!([3, 4, 5].map(|attempt| goes_alone(attempt, true, Some(5))), [false, false, true]);
         assert_eq!([3, 4, 5].map(|attempt| goes_alone(attempt, false, Some(5))), [false, true, true]);
         assert!(!goes_alone(1, false, Some(1)), "a first attempt never goes alone");
@@ -158,13 +161,13 @@ mod tests {
     }
 
     #[test]
-    fn first_delivery_with_the_lowest_attempt_goes_alone_next() {
+    fn of_the_records_that_must_be_sent_without_others_the_first_with_the_lowest_attempt_is_next() {
         assert_eq!(next_alone([None, Some(5), Some(4), Some(4)].into_iter()), Some(2));
         assert_eq!(next_alone([None, None].into_iter()), None);
     }
 
     #[test]
-    fn delivery_that_goes_alone_waits_for_other_acks_and_is_staggered_for_a_new_member() {
+    fn record_sent_without_others_waits_for_pending_acks_and_for_a_random_time_if_the_member_is_new() {
         assert_eq!(selection(None, true, false), Selection::AllThatFit);
         assert_eq!(selection(Some(2), true, true), Selection::WaitForAck);
         assert_eq!(selection(Some(2), false, true), Selection::Alone { index: 2, is_staggered: false });
