@@ -204,8 +204,9 @@ async fn create_from(source: Cluster, store: &Store, options: Options) -> Result
     })
 }
 
-/// Takes a cut and copies the partitions up to it, into `partitions`. Repeats that while the source removes messages
-/// before they are copied. Returns the last cut, and the topics that were deleted while it was copied.
+/// Takes a *cut*, which is the subscriptions' positions and the log end of each partition, and copies the partitions up
+/// to those ends, into `partitions`. Repeats that while the source removes messages before they are copied. Returns the
+/// last cut, and the topics that were deleted while it was copied.
 async fn copy_partitions(
     writer: &mut Writer<'_>,
     last: Option<&Run>,
@@ -272,8 +273,8 @@ async fn add_unreadable_partitions(
     Ok(())
 }
 
-/// Builds the report of a run for the cluster's metrics. A partition also counts as incomplete if the run lacks a blob
-/// of it that the source may have.
+/// Builds the report of a run for the cluster's metrics. A partition also counts as incomplete if one of its messages
+/// names a blob that the run lacks, unless the source had lost that blob too.
 fn record_request(run: &Summary, missing_blobs: &[MissingBlob], alert_after: Option<Duration>) -> RecordBackupRequest {
     let lacking_blobs: BTreeSet<_> =
         missing_blobs.iter().filter(|it| !it.was_lost).map(|it| (&it.topic, it.partition)).collect();

@@ -1,5 +1,8 @@
-//! Pub/Sub state that isn't a plain copy of a topic's documents: deleted topics, schemas and detached subscriptions,
-//! and the clocks of retention and expiry.
+//! Copies the state of the Pub/Sub API that needs special handling: deleted topics, schemas, detached subscriptions,
+//! and the times from which retention and expiry are counted (the *clocks*).
+//!
+//! That state is stored in the catalog of the cluster map, as one *document* for each resource. A document is an
+//! encoded Protobuf message of the package `quorate.catalog.v1`.
 
 use prost::Message;
 use quorate_model::meta::catalog::{CatalogCommand, Document, Kind, Owner, ResourceChange};
@@ -14,7 +17,9 @@ use crate::{Error, Result, UPGRADE_TARGET};
 /// The life of a snapshot after a restore or promotion: the longest that Pub/Sub allows.
 const SNAPSHOT_LIFE_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
 
-/// The clocks in `quorate.catalog.v1.SubscriptionSettings`.
+/// The two fields of a subscription's document, `quorate.catalog.v1.SubscriptionSettings`, that a restore or promotion
+/// sets to the present time. `active_ms` is the subscription's last use, from which it expires. The age of older
+/// messages is counted from `restored_ms`.
 #[derive(Message)]
 struct SubscriptionClocks {
     #[prost(uint64, tag = 5)]
@@ -23,7 +28,8 @@ struct SubscriptionClocks {
     restored_ms: u64,
 }
 
-/// The clock in `quorate.catalog.v1.Snapshot`.
+/// The one field of a Pub/Sub snapshot's document, `quorate.catalog.v1.Snapshot`, that a restore or promotion changes:
+/// the time at which the snapshot expires.
 #[derive(Message)]
 struct SnapshotClock {
     #[prost(uint64, tag = 1)]

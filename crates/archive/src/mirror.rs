@@ -301,8 +301,8 @@ impl Mirror {
     }
 
     /// Returns an error for each topic whose source has erased deleted messages, and forgotten their offsets, before
-    /// the copy got those deletions. For the partitions of the other topics, returns the marks that must be stored
-    /// after their positions.
+    /// the copy got those deletions. For the partitions of the other topics, returns the [`SourceMarks`] that must be
+    /// stored after their positions, which record how many such rewrites of the source the copy has seen.
     async fn check_deletions(
         &self,
         originals: &[Original],

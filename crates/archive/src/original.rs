@@ -176,7 +176,8 @@ impl Original {
     }
 }
 
-/// Removes the publishers from pending transactions and half messages. An older node can't read a batch that has them.
+/// Removes the publishers' identities from the stored batches of pending transactions and half messages. An older node
+/// can't read a batch that has them.
 fn remove_publishers(positions: &mut Positions) {
     let held = positions.held.values_mut().flat_map(|held| &mut held.batches).map(|(_, batch)| batch);
     for batch in positions.staged.values_mut().map(|entry| &mut entry.batch).chain(held) {

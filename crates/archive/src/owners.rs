@@ -1,6 +1,7 @@
-//! Copies the owners of subscriptions. A subscription that has stopped at the source, because its owner has lost a
-//! permission, must stay stopped in the target. If the owner lacks the permission there too, that stops it. Otherwise
-//! it is paused.
+//! Copies the *owners* of subscriptions: the callers with whose permissions a subscription reads and publishes.
+//!
+//! A subscription that has stopped at the source, because its owner has lost a permission, must stay stopped in the
+//! target. If the owner lacks the permission there too, that stops it. Otherwise it is paused.
 
 use std::collections::BTreeMap;
 
@@ -87,7 +88,8 @@ impl SentOwners {
     }
 }
 
-/// The resources of a topic's copy that have lost an owner. A schedule loses its owner only when the copy is opened.
+/// Lists the subscriptions, routes and schedules of a topic's copy in which fewer uses of topics have an owner than at
+/// the source. A schedule loses its owner only when the copy is opened to clients.
 pub(crate) fn lost(original: &Original, copy: TopicId, target: &ClusterMap) -> Vec<OwnedResource> {
     let at_source = original.map.owned_resources(Some(original.topic.id));
     let owned_uses = BTreeMap::from_iter(at_source.into_iter().map(|it| ((it.kind, it.name), it.owned_uses)));

@@ -54,7 +54,7 @@ pub(crate) struct Run {
     /// Pauses, circuit breakers and push destinations.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) delivery_controls: quorate_model::meta::details::Controls,
-    /// Rate limits, and the other numbered settings of subscriptions.
+    /// The settings of subscriptions that the cluster map stores by number, such as rate limits.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub(crate) subscription_settings: quorate_model::meta::numbered::SettingsBySubscription,
     /// The topics' Kafka settings, and the real names of the topics that have an alias in the file with the map.
@@ -102,7 +102,8 @@ pub(crate) struct Partition {
     /// Set if the partition couldn't be read up to the time of the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) stale: Option<Stale>,
-    /// The offset that the source's next record would have got, if the source skips offsets after `end`; otherwise 0.
+    /// The offset that the source's next record would have got, if that lies beyond `end`; otherwise 0. It does if a
+    /// restore or promotion has left offsets unused at the end of the source's log.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) append_offset: u64,
     /// Kafka's `DeleteRecords` had removed the messages before this offset.
@@ -112,7 +113,8 @@ pub(crate) struct Partition {
     /// the next run copies again from this offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) open_from: Option<u64>,
-    /// The generation of the log when the run began. The files of another generation aren't reused.
+    /// The generation of the log when the run began: a number that changes with every rewrite of the log, such as a
+    /// compaction. The files of another generation aren't reused.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) generation: u64,
     /// The source had compacted up to this offset. Before it, the files may lack records whose keys have later records.
@@ -160,7 +162,8 @@ pub(crate) struct Segment {
     pub(crate) start: u64,
     pub(crate) end: u64,
     pub(crate) bytes: u64,
-    /// The `released_ms` of the segment's last batch.
+    /// The `released_ms` of the segment's last batch: the time after which that batch's delayed messages become due,
+    /// even if their delivery time is earlier.
     pub(crate) released_ms: u64,
     /// The offsets of gaps and placeholders.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

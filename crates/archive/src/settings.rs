@@ -1,4 +1,6 @@
-//! Makes the topics, subscriptions, routes and Pub/Sub documents of the target equal to those of the source.
+//! Makes the topics, subscriptions, routes and Pub/Sub documents of the target equal to those of the source. A
+//! *document* is an entry in the cluster map's catalog, with a resource's settings that only the Pub/Sub API has, or
+//! with a schema or a snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -160,7 +162,8 @@ pub(crate) fn subscriptions(original: &Original, target: &ClusterMap) -> Result<
     Ok(changes.into_iter().map(|change| ImportCommand::Change(copy.id, change)).collect())
 }
 
-/// Plans the numbered settings of subscriptions that the target has.
+/// Plans the settings that the cluster map stores by number, such as a rate limit or whether a route skips unhealthy
+/// topics. Covers only the subscriptions that exist in the target already.
 fn numbered_settings(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange>> {
     let differing = original.subscriptions().filter_map(|it| {
         let wanted = original.map.subscription_settings().get(&it.id);

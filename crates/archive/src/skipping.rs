@@ -20,8 +20,9 @@ const RATE_FACTOR: u64 = 2;
 /// The number of newest offsets from which the rate is computed.
 const SAMPLE_OFFSETS: u64 = 1_000_000;
 
-/// The shortest time over which a sample is averaged, if it is smaller than [`SAMPLE_OFFSETS`] or the copy is
-/// incomplete, and otherwise. A few messages in one second must not count as a high rate.
+/// The source's rate is a sample's number of messages divided by the time that the sample spans. That time is raised to
+/// a minimum, so that a few messages in one second don't count as a high rate. The minimum is `SHORT_SAMPLE_MS` if the
+/// log has fewer than [`SAMPLE_OFFSETS`] offsets or the copy is incomplete, and otherwise `FULL_SAMPLE_MS`.
 const SHORT_SAMPLE_MS: u64 = 3_600_000;
 const FULL_SAMPLE_MS: u64 = 10_000;
 

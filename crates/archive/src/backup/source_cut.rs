@@ -1,4 +1,5 @@
-//! [`SourceCut`]: the state of the source that one run of a backup copies.
+//! [`SourceCut`]: the state of the source that one run of a backup copies. Its main part is the *cut*: the
+//! subscriptions' positions in each partition, and the log end up to which that partition is copied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

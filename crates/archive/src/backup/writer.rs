@@ -117,8 +117,9 @@ impl Writer<'_> {
         earlier: Option<&Partition>,
         is_of_this_run: bool,
     ) -> Vec<Segment> {
-        // The files of an older generation have records that the source has removed since. The source may also have
-        // dropped the tombstones and deletions for those records, so a restore would bring them back.
+        // The generation of a log changes with every rewrite, such as a compaction. The files of an older generation
+        // have records that the source has removed since. The source may also have dropped the tombstones and deletions
+        // for those records, so a restore would bring them back.
         let current = earlier.filter(|it| it.generation == cut.generation);
         let retained =
             current.iter().flat_map(|it| it.segments.iter().take_while(|segment| !it.is_provisional(segment)));

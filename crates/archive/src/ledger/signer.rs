@@ -220,8 +220,9 @@ impl<'a> Context<'a> {
     /// Opens or creates a tree, completes its interrupted steps, and compares it with the partition.
     async fn open(&self, topic: &Topic, status: &PartitionStatus, progress: &mut Progress) -> Result<Log<'a>> {
         let directory = Directory::new(self.store, &topic.name, status.partition);
-        // A directory with steps must never get a second origin. So an empty checkpoint, which names the origin, is
-        // written before the first step.
+        // The origin names the topic, the partition and the offset of the tree's first leaf, so it must never change
+        // once the directory has a step. A checkpoint of the empty tree, which fixes the origin, is therefore written
+        // before the first step.
         if directory.get(&step_name(0)).await?.is_none() {
             let origin = Origin {
                 key_name: self.key.name().to_owned(),

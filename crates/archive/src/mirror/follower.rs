@@ -94,7 +94,8 @@ pub(super) struct Progress {
     pub(super) blocked_since: Option<Instant>,
     /// The offset after the last messages that the source had freed before they were read.
     skipped_end: u64,
-    /// The source's generation when the follower last read a page with a block or a gap, which a rewrite may have left.
+    /// The generation of the source's log when the follower last read a page with a block or a gap, which a rewrite may
+    /// have left. The generation is a number that changes with every rewrite of the log, such as a compaction.
     generation: u64,
     /// The source's compacted offset and its count of deletions when the follower read that page.
     compacted_offset: u64,
@@ -200,7 +201,10 @@ impl Link {
                 pause = PAUSE_MIN;
             }
 
-            // The copy follows the source's `DeleteRecords`, and skips the offsets that the source skips after its end.
+            // Two limits of the source are passed on to the copy. The first is the offset before which Kafka's
+            // `DeleteRecords` has removed all messages. The second is the offset that a client's next record will get.
+            // That lies beyond the end of the source's log if a restore or promotion has left offsets unused there, and
+            // no record was appended since. The copy takes it only once it has reached that end.
             let append_offset =
                 page.append_offset.filter(|_| cursor.offset >= page.end_offset).unwrap_or(cursor.offset);
             let pending_end = if append_offset > importer.end { append_offset } else { 0 };
@@ -219,8 +223,9 @@ impl Link {
         }
     }
 
-    /// Returns the position at which the copy continues, and the marks that say which of the source's rewrites it has
-    /// seen. Returns `None` if the copy is promoted, or being promoted.
+    /// Returns the position at which the copy continues, and the copy's [`SourceMarks`]: how far the source had
+    /// compacted when the copy began, and how many of the source's rewrites of deleted messages the copy has seen.
+    /// Returns `None` if the copy is promoted, or being promoted.
     async fn find_start(&self, pair: &Pair) -> Result<Option<(Cursor, SourceMarks)>> {
         let Pair { ref label, from, to, .. } = *pair;
         // These calls wait for the leaders without a page permit, so that leaderless partitions don't block the others.
@@ -356,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_is_outrun_only_by_messages_that_were_freed_after_the_cut() {
+    fn positions_are_outdated_only_if_the_source_freed_uncopied_messages_after_the_positions_were_read() {
         let cut = ExportPartitionResponse { end_offset: 100, needed_offset: Some(10), ..Default::default() };
         let before = Progress { end: 20, ..Progress::default() };
         let now = after_reading(&ExportPartitionResponse { log_start_offset: 30, ..Default::default() });

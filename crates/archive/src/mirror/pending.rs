@@ -131,8 +131,9 @@ impl PendingSync {
             for destination in original.destinations().into_iter().chain(of_transactions) {
                 sources.entry(destination).or_default().push(id);
             }
-            // A consumer may publish to any topic before it acknowledges or commits. So a topic with consumers waits as
-            // long as any other topic does.
+            // A consumer may publish to any topic before it acknowledges or commits, and the copy must not have the ack
+            // without that message. So a topic with consumers isn't ready while any other topic still waits for its
+            // followers.
             let has_workers = original.subscriptions().any(|it| !original.map.routes.contains_key(&it.id));
             if is_any_waiting && (has_workers || with_offsets.contains(&id)) {
                 states.entry(id).and_modify(|state| *state = Readiness::Waiting.max(*state));

@@ -32,7 +32,8 @@ pub(super) struct PartitionSync<'a> {
     pub(super) copy_compacts: bool,
     /// The positions that this process last wrote to the copy; `None` if it doesn't remember any.
     pub(super) written_positions: Option<&'a Bytes>,
-    /// The source's count of freeing rounds that this process last wrote to the copy; 0 if it doesn't remember any.
+    /// The source's count of *freeing rounds*, the rewrites that have removed deleted messages from its log, as this
+    /// process last wrote it to the copy; 0 if it doesn't remember any.
     pub(super) written_freeing_rounds: u64,
 }
 
@@ -80,8 +81,8 @@ impl PartitionSync<'_> {
         // and so removed older values in its favour.
         let compacted_offset = cut.compacted_offset.max(copy.compacted_offset).max(copy.compacting_offset);
         let is_covered = first_new < compacted_offset;
-        // The marks say how far the source had compacted when the copy's log was read. If neither side has compacted
-        // further, both logs have the same records.
+        // The copy stores how far the source had compacted when the copy's log was read from it. If neither side has
+        // compacted beyond that offset, both logs have the same records.
         let has_same_records =
             compacted_offset == marks.compacted_offset && cut.compacted_offset == marks.compacted_offset;
 
@@ -98,8 +99,8 @@ impl PartitionSync<'_> {
 
     /// Whether the copy may lack deletions that a replacement would bring, as far as this process remembers.
     fn may_have_missed_deletions(&self) -> bool {
-        // The copy of a queue isn't replaced for this: it keeps jobs that its positions need, which the source may have
-        // freed.
+        // Missed deletions are no reason to replace the log of a queue's copy. That log keeps jobs which the copy's
+        // positions still need, and which the source may have freed.
         let frees_acknowledged = self.cut.needed_offset.is_some();
         self.can_replace
             && !frees_acknowledged

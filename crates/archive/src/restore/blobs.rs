@@ -117,8 +117,9 @@ impl Restorer<'_> {
         let mut blobs: BTreeMap<_, ListedBlob> = BTreeMap::new();
         let parts = self.parts(group);
         for part in parts.into_iter().flatten() {
-            // A partition that wasn't scanned in a run with blobs comes from a source without a blob store, and has no
-            // blobs. That doesn't hold for a stale partition, whose state may come from an older run.
+            // If a run copies blobs but hasn't searched this partition for them, the source had no blob store, so the
+            // partition has no blobs. That doesn't hold for a *stale* partition, which the run couldn't read: its entry
+            // may come from an older run.
             let has_list = part.is_scanned || (part.stale.is_none() && self.runs().all(|run| run.has_blobs));
             let listed = if has_list { part.blobs(self.store).await? } else { self.scan(part).await? };
             blobs.extend(listed.into_iter().map(|it| (it.blob.clone(), it)));

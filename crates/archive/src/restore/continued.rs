@@ -15,7 +15,8 @@ use crate::replacement::Replacement;
 use crate::{Error, Result, UPGRADE_TARGET};
 
 /// Whether the messages that an earlier attempt has imported into `copy` must be replaced. The run that is restored now
-/// begins at the offset `run_start`, and has seen the source's rewrites up to the marks `run`.
+/// begins at the offset `run_start`. `run` says how far the source had compacted at the time of that run, and how many
+/// of its rewrites had removed deleted messages (*freeing rounds*).
 fn needs_replacement(run: SourceMarks, run_start: u64, copy: &ExportPartitionResponse) -> bool {
     // A copy that ends before the run begins is dropped anyway.
     let has_messages = copy.end_offset > copy.log_start_offset && copy.end_offset >= run_start;
