@@ -119,7 +119,8 @@ impl Schemas {
         Self { descriptor_set: descriptor_set.into(), ..self }
     }
 
-    /// Names the message of a Protobuf definition that is checked, instead of the first.
+    /// Names the Protobuf message type that published data must conform to. By default that is the first message type
+    /// in the definition.
     #[must_use]
     pub fn with_message_name(self, name: impl Into<String>) -> Self {
         Self { message_name: name.into(), ..self }

@@ -20,7 +20,8 @@ fn bytes(hex: &Value) -> Bytes {
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
 }
 
-/// The keyring of the vectors, and the file that must outlive it.
+/// Returns the keyring of the golden test vectors, and the temporary file that it reads. The caller must keep the file
+/// for as long as it uses the keyring.
 fn golden_keyring() -> (Keyring, tempfile::NamedTempFile) {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, vectors()["keyring"].to_string()).unwrap();

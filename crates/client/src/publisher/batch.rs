@@ -1,4 +1,7 @@
 //! [`Batch`]: records that are sent together, and the state of the attempts to append them.
+//!
+//! A batch carries a *stamp*: the producer's epoch and the sequence number of the first record, by which the broker
+//! recognises a retry. Each record has a *ticket*, through which its outcome reaches the application.
 
 use bytes::Bytes;
 use quorate_types::batch::listed_positions;
@@ -35,7 +38,7 @@ pub(crate) enum State {
     },
     /// The batch was appended, and its tickets have got their outcome.
     Done,
-    /// The batch won't be retried. Its tickets get their outcome once it is the oldest batch in the lane's window.
+    /// The batch won't be retried. Its tickets get their outcome once all earlier batches of the partition have theirs.
     Refused(ClientError),
 }
 
@@ -49,14 +52,17 @@ pub(crate) struct Batch<T> {
     pub(crate) wire: Option<Bytes>,
     pub(crate) deadline: Instant,
     pub(crate) state: State,
-    /// Whether an attempt under this stamp may have been appended, although no response confirmed it.
+    /// Whether the broker may have appended the batch with its present epoch and sequence number, although no response
+    /// confirmed that. Cleared when the batch gets a new stamp.
     pub(crate) lost: bool,
     /// The number of records that `remove_refused` has taken out. They count as settled when the batch does.
     pub(crate) removed: usize,
     attempt: u32,
-    /// The number of attempts under this stamp whose responses may still come.
+    /// How often the batch was sent with its present epoch and sequence number without a response so far. Each of those
+    /// attempts may yet be answered, and may have appended the batch.
     unanswered: u32,
-    /// The first attempt under the current stamp. Responses to earlier ones are ignored.
+    /// The number of the first attempt that sends the batch with its present epoch and sequence number. Responses to
+    /// earlier attempts concern an earlier stamp, and are ignored.
     first_attempt: u32,
 }
 
@@ -144,7 +150,8 @@ impl<T> Batch<T> {
         }
     }
 
-    /// Returns false only if every attempt under this stamp was definitely rejected.
+    /// Returns false only if the broker has definitely rejected every attempt that sent the batch with its present
+    /// epoch and sequence number.
     pub(crate) fn may_be_appended(&self) -> bool {
         self.lost || self.unanswered > 0
     }

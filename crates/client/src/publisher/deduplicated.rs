@@ -27,7 +27,8 @@ const CALL_BYTES_MAX: usize = 256 << 10;
 pub(super) const CALL_DEADLINES_WITHIN: Duration = Duration::from_secs(1);
 
 /// Keeps the messages of one partition in order, although those with a deduplication id go by unary calls and the
-/// others through the lane. Messages of one kind wait until the earlier messages of the other kind have their outcomes.
+/// others through the *lane*, the partition's queue of batches with sequence numbers. Messages of one kind wait until
+/// the earlier messages of the other kind have their outcomes.
 pub(super) struct Sequencer<T> {
     waiting: VecDeque<(Option<String>, Queued<T>)>,
     is_calling: bool,

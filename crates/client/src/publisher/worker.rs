@@ -1,4 +1,5 @@
-//! [`Worker`]: the task that owns a publisher's lanes and streams, and performs the lanes' effects.
+//! [`Worker`]: the task that owns a publisher's lanes and streams. A *lane* is the queue and the in-flight batches of
+//! one partition. It does no I/O, but returns *effects*, such as "send this batch", which the worker performs.
 
 mod outcomes;
 

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_map_changes_a_topic_only_if_it_covers_the_topic_and_no_newer_map_has() {
+    fn a_received_map_updates_only_the_topics_it_was_asked_for_and_that_no_newer_map_has_reported() {
         let watched = WatchedMap::new();
         let merged = |version, names: &[&str], existing: &[&str]| {
             let topic = |name: &&str| pb::TopicPlacement { name: (*name).to_owned(), ..Default::default() };

@@ -1,4 +1,5 @@
-//! [`DeliveryId`]: an ack id, parsed if possible so that the ids of a range can be derived without string handling.
+//! [`DeliveryId`]: an ack id, parsed if possible. A node can send consecutive deliveries as one *range*, with the ack
+//! id of only the first. From a parsed id, the following ones can be derived without string handling.
 
 use std::fmt;
 

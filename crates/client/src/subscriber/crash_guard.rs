@@ -36,7 +36,8 @@ pub(super) struct CrashGuard {
 }
 
 impl Delivery {
-    /// Whether the previous attempt may have ended in a crash. Unlike a nack, a crash leaves no error text.
+    /// Whether the previous attempt may have ended in a crash. Unlike a nack, a crash leaves no error text. Such a
+    /// delivery is what this file calls a *sign of a crash*.
     pub(super) fn may_have_crashed(&self) -> bool {
         self.attempt > 1 && self.last_error.is_empty()
     }

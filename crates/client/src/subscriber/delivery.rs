@@ -198,8 +198,8 @@ impl Delivery {
         answered.map(|outcome| outcome.unwrap_or_else(|_| Err(ClientError::closed("subscriber"))))
     }
 
-    /// Like [`Delivery::mark_taken`], for a delivery that the application starts to handle now. If the node recalls the
-    /// delivery afterwards, the worker no longer returns it.
+    /// Like [`Delivery::mark_taken`], for a delivery that the application starts to handle now. If the node afterwards
+    /// asks to have the delivery back (a *recall*), the subscriber's worker task no longer returns it.
     pub(super) fn is_deliverable(&self, control: &SubscriberControl) -> bool {
         if let Some(batch) = &self.batch {
             batch.note_start(self.number);

@@ -11,7 +11,8 @@ const SHORT_AT_MAX: pb::Credit = pb::Credit { messages: 256, bytes: 4 << 20, tak
 
 #[derive(Debug)]
 pub(super) struct Window {
-    /// Spent credit at which the node counts as running short, so that freed credit is granted without delay.
+    /// Once the node has spent this much credit on deliveries, it may soon have none left. The credit of settled
+    /// messages is then granted again without waiting for the next request.
     short_at: pb::Credit,
     /// Credit spent on deliveries and not granted again.
     spent: pb::Credit,
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_window_grants_credit_at_once() {
+    fn a_small_flow_control_window_grants_freed_credit_without_waiting_for_another_request() {
         for size in [credit(1, 1_000), credit(7, 1_000), credit(100, 1), credit(100, 40)] {
             assert_eq!(with_one_freed(size).grant(false), credit(1, 10), "{size:?}");
         }

@@ -24,7 +24,8 @@ async fn a_bus_recovers_after_its_topics_are_deleted() {
     assert!(bus.publish_event("placed", &3).await.unwrap_err().is(Reason::TopicNotFound));
     assert!(bus.submit_task("print", &4).await.unwrap_err().is(Reason::TopicNotFound));
 
-    // The next task creates all topics. An event doesn't: it would get lost, because no service has a subscription yet.
+    // Submitting the next task creates the bus's topics again. Publishing an event doesn't: the event would get lost,
+    // because no service has a subscription yet.
     assert!(bus.publish_event("placed", &5).await.unwrap_err().is(Reason::TopicNotFound));
     bus.submit_task("print", &6).await.unwrap();
     bus.publish_event("placed", &7).await.unwrap();
@@ -34,7 +35,7 @@ async fn a_bus_recovers_after_its_topics_are_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sender_creates_a_deleted_subscription_again() {
+async fn submitting_a_task_creates_its_deleted_subscription_again() {
     let client = FakeCluster::start(1, 1).client(&[1]);
     let bus = Bus::open(client.clone(), "shop", "orders").await.unwrap();
     bus.submit_task("print", &1).await.unwrap();

@@ -5,7 +5,7 @@ use crate::fake_cluster::FakeCluster;
 use futures::future::join_all;
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_request_batches_gets_each_request_alone() {
+async fn a_node_without_the_batch_rpc_gets_each_request_in_its_own_call() {
     let cluster = FakeCluster::start(1, 1);
     let client = cluster.client(&[1]);
     client.request("echo", "connects").await.unwrap();

@@ -13,8 +13,9 @@ fn transaction(client: &Client, id: &str) -> Transaction {
     transaction
 }
 
-/// Commits the transactions concurrently; the first is sent alone. Returns for each whether the batch answered it, or
-/// else whether it may have been executed.
+/// Commits one transaction for each id, concurrently. The first gets a call of its own, and the others share a
+/// `BatchCommitTransactions` call. Returns `Ok(true)` for a commit that the shared call has answered, and `Ok(false)`
+/// for one that succeeded in a call of its own. An error says whether the commit may have been executed.
 async fn commit_all(ids: &[&str]) -> Vec<Result<bool, Executed>> {
     let cluster = FakeCluster::start(1, 1);
     let client = cluster.client(&[1]);
@@ -25,7 +26,7 @@ async fn commit_all(ids: &[&str]) -> Vec<Result<bool, Executed>> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_batch_commits_gets_each_transaction_alone() {
+async fn a_node_without_the_batch_rpc_gets_each_commit_in_its_own_call() {
     assert_eq!(commit_all(&["a", "no-batches", "refused-alone"]).await, [Ok(false), Ok(false), Err(Executed::No)]);
 }
 

@@ -104,7 +104,7 @@ async fn a_handler_that_outlasts_extend_for_frees_its_slot_and_finishes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_that_may_have_crashed_a_worker_runs_alone() {
+async fn no_other_handler_runs_beside_that_of_a_message_that_may_have_crashed_a_worker() {
     let (cluster, builder) = queue(&[2, 2, 2, 3]).await;
     cluster.set_attempt(1, 2);
     assert_eq!(work(builder, 4).await, "+0 -0 +1 -1 +2 +3 -2 -3");
@@ -136,7 +136,7 @@ async fn after_a_crash_each_handler_starts_only_once_the_node_knows_its_delivery
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_subscriber_sends_its_name() {
+async fn a_subscriber_sends_its_consumer_name_to_the_node() {
     let (cluster, builder) = queue(&[]).await;
     work(builder.consumer_name("billing-1"), 1).await;
     assert!(matches!(&cluster.subscriber_requests()[0], Request::Open(open) if open.consumer_name == "billing-1"));

@@ -33,7 +33,8 @@ impl Worker {
         }
     }
 
-    /// Fails the next messages whose keys are paused, and moves the following batch from the gate to the lane.
+    /// Fails the partition's next messages whose ordering keys are paused. Then moves the following batch from the
+    /// *gate*, which holds messages back until the earlier ones have their outcomes, to the *lane*, which sends them.
     pub(super) fn advance_gate(&mut self, partition: u32) {
         while let Some(queued) = self.slots[partition as usize].gate.pop_refused() {
             let key = String::from_utf8_lossy(&queued.record.ordering_key);

@@ -18,8 +18,9 @@ use crate::subscriber::in_flight::DeliveryNumber;
 use crate::subscriber::running::{HandlerRun, STILL_RUNNING};
 
 impl Worker {
-    /// Supervises a run with an ordering key whose `newest` delivery has used up its time, `attempt_time`. Every check
-    /// of the leases calls this again, until the run ends or adopts another redelivery.
+    /// Supervises a call of the handler, `run`, for a message with an ordering key, once the message's `newest`
+    /// delivery has been in progress for the `attempt_time` that one attempt may take. Every check of the leases calls
+    /// this again, until the handler ends or a further redelivery of its message arrives and waits for it.
     pub(super) fn supervise_hung_key(&mut self, run: &HandlerRun, newest: DeliveryNumber, attempt_time: Duration) {
         let Some((_, start)) = run.task.get() else { return };
         let Some(batch) = self.in_flight.get(&newest).and_then(|entry| entry.batch.clone()) else { return };
@@ -34,7 +35,8 @@ impl Worker {
         let is_out_of_attempts = if attempts_max > 0 {
             run.attempt_of(newest) >= attempts_max
         } else {
-            // A leader's crash can bring a redelivery early in the first attempt, which must not shorten the wait.
+            // Without a limit on attempts, the handler gets the time of two attempts. That time is measured, because a
+            // leader's crash can bring a redelivery early in the first attempt.
             is_redelivery && start.elapsed() >= attempt_time * 2
         };
         if (is_out_of_attempts || self.has_later_batch(&batch, newest)) && run.cancel() {
