@@ -235,8 +235,9 @@ impl StateMachine {
                 let deleted_before = self.deleted_before(&bytes);
                 let mut machine = self.machine();
                 let Applied { reply, changes, .. } = machine.apply(index, &bytes);
-                // Write the rows under the lock, so that a reader who sees a lane's new end also finds all rows before
-                // it.
+                // Write the index rows under the lock. A *lane* is the queue of the messages with one priority that are
+                // all delayed or all immediate. A reader who sees a lane's new end in the state must also find all rows
+                // before it.
                 self.write_rows(&machine, &changes);
                 drop(machine);
                 (Some(self.without_absent(reply, deleted_before.as_ref())), changes)

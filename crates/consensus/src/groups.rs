@@ -326,8 +326,8 @@ impl RaftGroups {
         self.inner.peers.detector().last_unhealthy(node.get())
     }
 
-    /// After a restore: lets partitions elect once they are placed by this map version. The groups above `last` are
-    /// new, so their first elections need only a majority.
+    /// After a restore, lets the partitions hold elections once their lists of replicas come from a cluster map of at
+    /// least this version. The groups above `last` are new, so their first elections need only a majority.
     pub fn set_restored_map(&self, version: u64, last: GroupId) {
         if let Some(restore) = &self.inner.restore {
             restore.last_group.store(last.get(), Ordering::Relaxed);

@@ -171,8 +171,9 @@ impl Scrubber {
     }
 }
 
-/// A replica is due if it was never scrubbed, or if the node has had its turn since then. Each node has one turn in
-/// each interval, so the replicas of a partition aren't read at the same time.
+/// A replica is due if it was never scrubbed, or if the node's turn has come since its last scrub. The *turn* is one
+/// moment in each interval that depends on the node's id, so that the replicas of a partition aren't read at the same
+/// time.
 fn is_due(stagger: Stagger, interval: Duration, finished_ms: u64, now_ms: u64) -> bool {
     let waited = Duration::from_millis(now_ms.saturating_sub(finished_ms));
     finished_ms == 0 || waited >= stagger.until_turn(Duration::from_millis(finished_ms), interval)

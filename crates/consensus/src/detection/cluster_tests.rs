@@ -182,8 +182,8 @@ async fn a_late_vote_request_from_the_leader_does_not_depose_it() {
     let knows_leader = |cluster: &Cluster| cluster.group(follower).leadership().leader.is_some();
     cluster.until("the follower knows its leader", knows_leader).await;
 
-    // Block the leader, because any message from it would clear the doubt before the test sees it. Messages in flight
-    // still arrive.
+    // Block the link from the leader, because any message from it would make the follower accept it as leader again
+    // before the test sees that it had stopped. Messages in flight still arrive.
     cluster.network.cut(leader, follower);
     let doubted = async {
         while knows_leader(&cluster) {

@@ -153,8 +153,9 @@ fn contradiction(state: &RaftState<Types>, leader: Vote, ids: &[LogId]) -> Optio
     Some((id.index.min(committed.index), format!("the leader's entry {id} contradicts the log up to {committed}")))
 }
 
-/// Finds a command with the leader's id and another digest. A majority that has forgotten a term can use it again.
-/// `digests` are those of consecutive entries.
+/// Finds a command in this replica's log that has the same term and index as the leader's entry, but other content.
+/// That can happen if a majority was restored from older data, and has used a term a second time. `digests` are the
+/// leader's ids and digests of consecutive entries.
 async fn other_content(log: &RaftLog, digests: &[(LogId, u64)]) -> Option<(u64, String)> {
     let first = digests.first()?.0.index;
     let last = digests.last()?.0.index;

@@ -53,7 +53,8 @@ impl QueueLimits {
         let mut bytes = progress.bytes.saturating_sub(if progress.log_start < first { self.exempt.bytes } else { 0 });
         if let Some(counted) = self.exempt.counted {
             let appended = progress.end.checked_since(counted.log_end).unwrap_or(0);
-            // The first append after a restore skips offsets.
+            // The count is limited to the messages that are stored. `appended` is a difference of offsets, which is too
+            // high after a restore, because the first append then skips offsets.
             let stored = progress.end.get().saturating_sub(progress.log_start.get()).saturating_sub(progress.deleted);
             messages = counted.messages.saturating_add(appended).min(stored);
             bytes = bytes.min(counted.bytes + progress.appended_bytes.saturating_sub(counted.appended_bytes));

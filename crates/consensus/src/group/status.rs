@@ -29,7 +29,8 @@ pub struct Progress {
     pub stable: Offset,
     /// The end of the log.
     pub end: Offset,
-    /// Offset that the next record will get. It is beyond `end` while a gap is pending.
+    /// Offset that the next record will get. It is beyond `end` if a restore or promotion has left offsets unused at
+    /// the end of the log, and no record was appended since.
     pub append_offset: Offset,
     /// Offset before which a client has removed all messages.
     pub removed_before: Offset,

@@ -12,7 +12,8 @@ use quorate_storage::{LastEvents, ReadRecordsError};
 use super::{RaftGroup, ReadError};
 
 impl RaftGroup {
-    /// The part of the stream index that describes the applied log.
+    /// Returns the *scope* for lookups in the stream index: the offsets that the applied log has now, and the parts of
+    /// the index in which their rows are stored.
     #[must_use]
     pub fn index_scope(&self) -> IndexScope {
         self.look(PartitionMachine::index_scope).unwrap_or_default()
@@ -63,7 +64,8 @@ impl RaftGroup {
         }
     }
 
-    /// Identifies the order in which this replica finds [`RaftGroup::last_events`].
+    /// Returns a number that identifies the order in which [`RaftGroup::last_events`] lists streams on this replica.
+    /// That order differs between encrypted data directories.
     #[must_use]
     pub fn stream_order(&self) -> u32 {
         self.running().store.stream_order()

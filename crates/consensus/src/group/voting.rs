@@ -27,8 +27,9 @@ const ELECTION_TIME: Duration = Duration::from_secs(2);
 const DISK_TIME_MAX: Duration = Duration::from_secs(3);
 /// Timeout for a voter to report the end of its log. Below the timeout of the vote that waits for it.
 const POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// An election that goes ahead without a waived voter skips at least this many terms. If that voter returns, its log
-/// then never counts as newer.
+/// After a restore, the operator may *waive* a voter's node, so that elections don't wait for it. An election that goes
+/// ahead without such a voter skips at least this many terms. If that voter returns, its log then never counts as
+/// newer.
 const SKIPPED_TERMS: u64 = 10_000;
 
 /// A start on restored data: each group's first election waits for all voters (docs/design/recovery.md).
@@ -37,7 +38,8 @@ pub(crate) struct Restore {
     waived: BTreeSet<NodeId>,
     /// Groups above this id were created after the restore.
     pub(crate) last_group: AtomicU64,
-    /// A version of the cluster map from after the restore. Partitions elect only once they are placed by it.
+    /// A version of the cluster map from after the restore. A partition holds its election only once its list of
+    /// replicas comes from a map of at least this version.
     pub(crate) map_version: AtomicU64,
     /// The version of the cluster map whose placements the open groups have.
     pub(crate) placed_version: AtomicU64,
@@ -114,7 +116,8 @@ impl RaftGroup {
         self.inner.voting.may_initialize.load(Ordering::Acquire)
     }
 
-    /// After a restore: stops following the stored leader, whose own data may be from before it led.
+    /// After a restore, stops following the leader that this replica's stored vote names. That leader's node may have
+    /// been restored to a time before it was elected.
     pub(crate) async fn forget_restored_leader(&self) {
         if self.inner.voting.restore.is_some()
             && let Ok(term) = self.raft().with_raft_state(|state| state.vote_ref().leader_id.term).await
@@ -257,7 +260,8 @@ impl RaftGroup {
     /// Raises the term above all that a waived voter may have. Returns whether it is that high.
     async fn skip_terms(&self) -> bool {
         let term = (self.inner.voting.restored_term.load(Ordering::Relaxed) / SKIPPED_TERMS + 2) * SKIPPED_TERMS;
-        // No log is longer, so only a higher term makes openraft refuse this request.
+        // The term is raised with a vote request for no real replica. The request claims a log that is newer than any
+        // other, so openraft refuses it only if it has a higher term already.
         let longest = codec::entry_id_to_log_id(EntryId { term, index: 0 });
         let raft = self.raft();
         let request = VoteRequest::new(Vote::new(term, NO_REPLICA), Some(longest));

@@ -175,8 +175,10 @@ impl Peers {
     pub(crate) fn accept_hello(&self, hello: Hello) -> Result<Identity, String> {
         let seen = hello.receiver_position;
         let identity = Identity::from(hello);
-        // Check the identity before the position, because only a member of the cluster may declare this node's
-        // directory an older copy. That finding is itself a reason for rejection, so the check is repeated at the end.
+        // The `Hello` has the last position of this node's data directory that the peer has seen. If the directory
+        // lacks that position, it was restored from an older copy. Only a member of the cluster may cause that finding,
+        // so the peer's identity is checked first. The finding is itself a reason for rejection, so the check is
+        // repeated at the end.
         self.rejection_reason(&identity).map_or(Ok(()), Err)?;
         if let Some(seen) = seen {
             self.history().check(identity.node, codec::wire_to_position(seen));

@@ -137,7 +137,8 @@ pub(super) fn append_reply(result: &AppendResult<Types>) -> Body {
     use wire::append_reply::{Matching, Outcome};
     let outcome = match result {
         Ok(matching) => Outcome::Matching(Matching { log_id: matching.as_ref().map(codec::log_id_to_wire) }),
-        // The message has no field for the hint. Without one, the leader searches for the matching entry.
+        // The reply has no field for openraft's hint at where the two logs may match. Without a hint, the leader
+        // searches for the matching entry.
         Err(AppendError::Conflict { log_id, hint: _ }) => Outcome::Conflict(codec::log_id_to_wire(log_id)),
         Err(AppendError::HigherVote(vote)) => Outcome::HigherVote(codec::vote_to_wire(vote)),
     };
