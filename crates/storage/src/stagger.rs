@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_has_one_turn_of_its_own_in_each_period() {
+    fn each_node_starts_background_work_once_per_period_and_at_another_time_than_the_others() {
         let period = Duration::from_secs(10);
         let waits_ms = |second: u64| {
             let since_epoch = Duration::from_secs(1_800_000_000 + second);
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_period_of_zero_has_no_wait() {
+    fn a_node_does_not_wait_for_its_turn_in_a_cycle_of_zero_length() {
         assert_eq!(stagger(1).until_turn(Duration::from_secs(5), Duration::ZERO), Duration::ZERO);
     }
 }

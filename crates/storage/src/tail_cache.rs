@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_completion_does_not_mark_reappended_entries_durable() {
+    fn the_sync_of_a_truncated_append_does_not_mark_the_entries_that_replaced_it_durable() {
         let mut cache = cache_of(0);
         let first = cache.append(entries(0..4));
         cache.truncate_from(1);

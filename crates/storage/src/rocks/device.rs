@@ -14,7 +14,9 @@ use crate::keys;
 
 /// The [`LogDevice`] on RocksDB. `commit` blocks, which is safe because it runs on the dedicated writer thread.
 pub(crate) struct RocksDevice {
-    /// Declared before `db`, so that its final write on drop happens while the database is still locked.
+    /// The file `floor`, which records the last synced write and the length of RocksDB's manifest, so that the next
+    /// open notices lost data. It is declared before `db`, so that its final write on drop happens while the database
+    /// is still locked.
     floor: Floor,
     trims: Trims,
     /// The last durable commit of the journal. Without a journal, the last synced sequence number of RocksDB.
@@ -121,8 +123,8 @@ fn changes_older_copy(op: &RowOp) -> bool {
 }
 
 impl Drop for RocksDevice {
-    /// Seals the journal and stops background work. A flush or compaction that ended after the floor's final write
-    /// would be missing from the floor.
+    /// Seals the journal and stops RocksDB's background work, before the file `floor` is written for the last time. A
+    /// flush or compaction that ended later would add to the manifest beyond the length that this file records.
     fn drop(&mut self) {
         // After a panic the journal's state may be inconsistent. Leave the file unsealed, as a crash would.
         if !self.has_failed

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn floor_slots_match_golden_bytes() {
+    fn the_slots_of_the_commit_floor_file_match_golden_bytes() {
         let golden = [0x02, 0x01, 0, 0, 0, 0, 0, 0, 0xfd, 0xfe, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff];
         assert_eq!(slot([0x0102]), golden);
         let numbers = slot([3, 4]);

@@ -54,7 +54,8 @@ pub(crate) fn open(dir: &Path, options: &RocksOptions, keys_id: Option<u64>) -> 
     check_layout(dir, &db, keys_id)?;
     check_blob_files(dir, &database, &db)?;
 
-    // The floor file may be written only under the database's lock.
+    // The file `floor` records the last synced write and the length of the manifest, so that lost data is noticed. It
+    // may be written only under the database's lock.
     let mut floor = Floor::open(&dir.join("floor")).map_err(io)?;
     let db = Arc::new(db);
     let files = Arc::new(JournalFiles::open(dir, options.journal_file_bytes()).map_err(io)?);

@@ -33,7 +33,8 @@ pub fn peek_older_copy(dir: &Path) -> Result<Option<String>, OpenError> {
 
 /// Reads a row of the node table. Rows that are only in the journal aren't visible.
 fn peek(dir: &Path, key: &[u8]) -> Result<Option<Vec<u8>>, OpenError> {
-    // Check the floor first, because a starting node creates it after the database.
+    // A missing database is damage only if the file `floor` exists, which records the last synced write. That file is
+    // looked for first, because a starting node creates it after the database.
     let has_floor = dir.join("floor").exists();
     if !dir.join("db").join("CURRENT").exists() {
         let detail = "the file db/CURRENT is missing from a database that is not new".to_owned();

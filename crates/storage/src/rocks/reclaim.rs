@@ -104,9 +104,9 @@ struct State {
 /// Number of newly sealed journal files at which a pass starts without delay and interrupts the moving of entries.
 const SEALED_FILES_MAX: u32 = 8;
 
-/// Hourly flushes and sweeps start early by a part of this time, which depends on the node's offset. The time is long
-/// enough to separate the nodes' flushes, and leaves half of the usual delay in which further deletions can join a
-/// sweep.
+/// Hourly flushes and sweeps start early by a part of this time, which depends on the node's id. A *sweep* rewrites the
+/// files of a small node however little garbage they hold. The time is long enough to separate the nodes' flushes, and
+/// leaves half of the usual delay in which further deletions can join a sweep.
 const PERIODIC_HEAD_START_MAX: Duration = Duration::from_secs(5);
 
 impl State {

@@ -255,7 +255,8 @@ async fn a_missing_file_of_any_kind_is_reported_or_harmless() {
     assert!(matches!(&refusal, VerifyError::Open(OpenError::Corrupt { detail, .. }) if detail.contains("floor")));
 }
 
-/// The test erases the floor, which is written only once a second. The sync markers of later commits must suffice.
+/// The test erases the file `floor`, which records the last synced write only once a second. The sync markers of later
+/// commits must suffice.
 #[tokio::test]
 async fn wal_damage_is_detected_by_a_later_sync_marker() {
     let data_dir = DataDir::killed().await;

@@ -1,4 +1,5 @@
-//! The durable floor of a node that stops writing.
+//! A node that stops writing still records its last synced commit in the file `floor`, against which recovery checks
+//! that no commit was lost.
 
 use std::time::{Duration, Instant};
 

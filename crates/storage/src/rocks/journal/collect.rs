@@ -1,8 +1,9 @@
 //! Garbage collection of journal files.
 //!
 //! A file whose entries were all removed is deleted. If too much garbage remains, the live entries of the emptiest
-//! files move into RocksDB, which sorts them by replica into blob files. Estimates only choose the files: the rows
-//! decide what is live. A damaged file is kept until its unreadable entries are repaired or removed.
+//! files move into RocksDB, which sorts them by replica into blob files. The files are chosen by an estimate of their
+//! live bytes, but an entry is moved whenever its row in the log table still points into the file. A damaged file is
+//! kept until its unreadable entries are repaired or removed.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -134,8 +135,8 @@ fn choose(mut files: Vec<Usage>, goal: Goal, slack: u64) -> Vec<Usage> {
     files.sort_by(|a, b| live_share(a).total_cmp(&live_share(b)));
     let mut total: u64 = files.iter().map(|usage| usage.bytes).sum();
     let mut garbage: u64 = files.iter().map(|usage| usage.bytes - usage.live).sum();
-    // A sweep takes all files or none. With only some, it would rewrite live entries and still leave removed ones
-    // behind.
+    // A *sweep*, which rewrites a small journal however little garbage it has, takes all files or none. With only some,
+    // it would rewrite live entries and still leave removed ones behind.
     let sweeps_all = total - garbage <= goal.sweep_bytes;
     let chosen = files.into_iter().take_while(|usage| {
         let is_too_much = garbage > slack && garbage as f64 > total as f64 * goal.garbage_share_max;
@@ -236,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_rewrites_at_most_two_bytes_for_each_byte_that_it_frees() {
+    fn journal_gc_rewrites_at_most_two_bytes_for_each_byte_that_it_frees() {
         let after_deletion = Goal { is_for_each_file: true, ..USUAL };
         assert_eq!(chosen(&[80; 10], after_deletion), [0; 0]);
         assert_eq!(chosen(&[100, 100, 70, 60, 100, 10, 100], after_deletion), [5, 3]);

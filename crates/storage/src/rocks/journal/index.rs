@@ -102,8 +102,9 @@ impl Indexer {
         let mut batch = WriteBatch::default();
         let mut summary = std::mem::take(&mut self.summary);
         if std::mem::take(&mut self.has_skipped_pointers) {
-            // Any entry may point into the skipped frames, so the summary names all logs in full. The garbage collector
-            // finds out which entries really do.
+            // The row of any log entry may point into the damaged frames that recovery has skipped. So the file's
+            // summary lists every index of every replica's log. The garbage collector finds out which rows really point
+            // there.
             let whole_log = |replica| (replica, Extent { first: 0, last: u64::MAX - 1, bytes: 0 });
             summary.extents = self.replicas(&families)?.into_iter().map(whole_log).collect();
             // The size is at least 1, so that a summary is stored even if the whole file is missing.

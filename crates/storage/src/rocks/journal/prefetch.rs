@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn close_entries_share_a_range_and_long_ranges_are_split() {
+    fn nearby_journal_entries_are_prefetched_as_one_byte_range_and_long_ranges_are_split() {
         // The garbage collector may have moved the last entry before the others.
         let entries = [entry(100, 16), entry(148, 16), entry(197, 16), entry(1_000, 1_100), entry(0, 8)];
         let kib = Vec::from_iter(ranges(&entries).into_iter().map(|range| range.start >> 10..range.end >> 10));

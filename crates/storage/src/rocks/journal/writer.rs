@@ -119,8 +119,8 @@ impl JournalWriter {
     }
 
     /// Whether enough files were sealed for a flush. Replicas fill their files at the same pace, and shouldn't all
-    /// flush at once. So the first flush comes early by the node's offset, and the later ones keep that distance from
-    /// the flushes of other nodes. No flush comes late, which would lengthen a recovery.
+    /// flush at once. So the first flush comes early by a number of files that depends on the node's id, and the later
+    /// ones keep that distance from the flushes of other nodes. No flush comes late, which would lengthen a recovery.
     fn is_flush_due(&self, stagger: Option<Stagger>) -> bool {
         let head_start = match stagger {
             Some(stagger) if !self.has_started_flush => stagger.offset_in_files(FILES_PER_FLUSH),

@@ -94,8 +94,8 @@ impl<'a> Pass<'a> {
         if task.periodic.is_some() {
             flush(db)?;
         }
-        // The tables are swept only if all journal files were. Otherwise a removed message may stay in the journal
-        // anyway.
+        // A sweep rewrites RocksDB's tables, to drop the bytes of removed messages, only if it has chosen all journal
+        // files too. Otherwise those bytes may stay in the journal anyway.
         if is_sweep && has_all_files {
             // The state table is swept too, because its stream index holds copies of messages.
             sweep::rewrite(db, Table::State, shared.sweep_bytes, || self.step())?;
