@@ -282,7 +282,8 @@ impl PartitionCommand {
         )
     }
 
-    /// Whether a full queue refuses an encoded command: it adds messages to its own partition, and acknowledges none.
+    /// Whether an encoded command must be refused if its topic is a queue that has reached its size limit. That is so
+    /// if the command adds messages to its own partition, acknowledges none, and isn't an import.
     pub fn fills_queue(encoded: &Bytes) -> bool {
         Self::is_append(encoded)
             && match Self::decode(encoded) {

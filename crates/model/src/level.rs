@@ -39,8 +39,8 @@ pub const TRACE_LEVEL: u32 = 2;
 /// From this feature level on, topics can be exported and imported.
 pub const IMPORT_LEVEL: u32 = 2;
 
-/// From this feature level on, subscriptions have owners, quotas can limit resource counts, and client-chosen ids are
-/// tracked per caller.
+/// From this feature level on, quotas can limit resource counts, client-chosen ids are tracked per caller, and
+/// subscriptions have *owners*: the callers with whose permissions they read and publish.
 pub const OWNERS_LEVEL: u32 = 3;
 
 /// From this feature level on, subscriptions count filtered and failed messages, and routes can send large copies.
@@ -65,7 +65,8 @@ pub const PUBLISHERS_LEVEL: u32 = 3;
 /// From this feature level on, subscriptions can be paused, have a circuit breaker, push, and redrive dead letters.
 pub const CONTROLS_LEVEL: u32 = 3;
 
-/// From this feature level on, messages can have blobs: dead letters keep the attributes that name them.
+/// From this feature level on, a message can have a blob, which is a payload stored outside the log. A dead letter then
+/// keeps the attributes that name its message's blob.
 pub const BLOBS_LEVEL: u32 = 3;
 
 /// From this feature level on, a group commit records which messages each of its transactions has published.
@@ -83,10 +84,13 @@ pub const SKIP_IDS_LEVEL: u32 = 4;
 /// From this feature level on, subscriptions have rate limits, and routes can skip unhealthy destinations.
 pub const SETTINGS_LEVEL: u32 = 4;
 
-/// From this feature level on, a log can have gaps, and an import takes owners and the removals of Kafka's clients.
+/// From this feature level on, a log can have gaps: offsets that never get a record. A restore or a mirror can then
+/// also copy the owners of subscriptions, and the offset before which a Kafka client has removed all of a partition's
+/// records with `DeleteRecords`.
 pub const GAPS_LEVEL: u32 = 4;
 
-/// From this feature level on, blobs can be imported and encrypted, and nodes check that they share their store.
+/// From this feature level on, blobs (payloads that are stored outside the log) can be imported and encrypted, and the
+/// nodes check that they all use the same store for blobs.
 pub const BLOB_COPIES_LEVEL: u32 = 4;
 
 /// From this feature level on, topics can be queues or key-value stores, and logs are compacted and erased.
@@ -99,7 +103,9 @@ pub const TIER_LEVEL: u32 = 4;
 /// expire.
 pub const UPKEEP_LEVEL: u32 = 4;
 
-/// From this feature level on, the map records an operator's moves, and the steps that a bus's sagas have used.
+/// From this feature level on, the cluster map records the partitions that an operator has moved, so that the balancer
+/// leaves them alone. It also records which steps the sagas of a message bus have used, so that the subscription for a
+/// new step needn't read the older sagas.
 pub const HINTS_LEVEL: u32 = 4;
 
 /// From this feature level on, topics can enforce a schema on all publishers, and schemas can be JSON Schemas.
@@ -108,18 +114,21 @@ pub const SCHEMAS_LEVEL: u32 = 4;
 /// From this feature level on, keys can have passwords for SCRAM.
 pub const PASSWORDS_LEVEL: u32 = 4;
 
-/// From this feature level on, the number of transactional ids is a setting, topics can limit records as Kafka does,
-/// and routes and dead letters keep Kafka's keys in their partitions.
+/// From this feature level on, the limit on the number of transactional ids is a setting, and a topic can apply Kafka's
+/// limits on batch size and timestamps (`record.limits`). In a topic with Kafka's partitioner, a routed message or a
+/// dead letter also goes to the partition that a Kafka producer would choose for its key.
 pub const KAFKA_LIMITS_LEVEL: u32 = 4;
 
 /// From this feature level on, the cluster map and its checkpoint end with a list of tagged parts.
 pub const PARTS_LEVEL: u32 = 5;
 
-/// From this feature level on, an export has push secrets only for callers who may change their subscriptions. A
-/// cluster that is upgraded past this level in one step keeps exporting them to all, until an operator restricts them.
+/// From this feature level on, the metadata that is exported for a backup or a mirror has a subscription's *push
+/// secrets* (its signing key, and the query of its URL) only if the caller may change that subscription. A cluster that
+/// is upgraded past this level in one step keeps exporting them to all, until an operator restricts them.
 pub const PUSH_SECRETS_HIDDEN_LEVEL: u32 = 4;
 
-/// From this feature level on, the metadata records who gets push secrets, and which of them a mirror can't see.
+/// From this feature level on, the metadata records whether exports still give push secrets to all callers. It also
+/// records the mirrored subscriptions whose source hides its push secret from the mirror.
 pub const PUSH_SECRETS_LEVEL: u32 = 5;
 
 /// From this feature level on, the audit event of a schema says what has changed.
@@ -154,8 +163,9 @@ pub const SCHEMA_FILES_LEVEL: u32 = 5;
 /// Snowplow's meta-schema.
 pub const SCHEMA_NAMES_LEVEL: u32 = 6;
 
-/// From this feature level on, a new object store for blobs or the tier is used at the path that other tools derive
-/// from its location. Below this level, it is used at the path at which versions before 0.4.0 look.
+/// From this feature level on, a new object store for blobs or for the tier is used at the path that other tools derive
+/// from the store's configured location. Below this level, it is used at the path at which versions before 0.4.0 look
+/// for it.
 pub const LOCATIONS_LEVEL: u32 = 5;
 
 /// From this feature level on, Kafka's clients can use share groups.
@@ -305,15 +315,17 @@ tags! {
     ExpireProducers = 59 since UPKEEP_LEVEL;
     /// As [`Tag::Coordinate`], with a command that names the limit of transactional ids.
     CoordinateWithLimit = 60 since KAFKA_LIMITS_LEVEL;
-    /// A step about handled messages, encoded like [`Tag::Cleanup`].
+    /// A change of a queue's record of which messages are handled, encoded like [`Tag::Cleanup`].
     Jobs = 61 since JOBS_LEVEL;
     /// The start of a subscription in a partition that records handled messages, in the first version of its encoding.
     BeginRecorded = 62 since JOBS_LEVEL;
     /// Imported positions with the handled messages, encoded like [`Tag::ImportStep`].
     ImportJobs = 63 since JOBS_LEVEL;
-    /// A step of a replacement or of a partial compaction, encoded like [`Tag::Cleanup`].
+    /// A step of a partial compaction, or of a rewrite that replaces a copied log by its source's records. It is
+    /// encoded like [`Tag::Cleanup`].
     RewriteKind = 64 since REWRITE_KINDS_LEVEL;
-    /// The start of the tracking of staged messages, encoded like [`Tag::Cleanup`].
+    /// The command from which on a partition tracks the log entries that hold outbox entries or half messages. It is
+    /// encoded like [`Tag::Cleanup`].
     TrackStaged = 65 since REWRITE_KINDS_LEVEL;
     /// A settlement whose dead, expired and cancelled messages are recorded, encoded like [`Tag::Account`].
     AccountOutcomes = 66 since OUTCOMES_LEVEL;
@@ -363,11 +375,12 @@ tags! {
     MetaSettings = 161 since SETTINGS_LEVEL;
     /// A metadata command about queues, compaction or erasure, encoded like [`Tag::Meta`].
     MetaCleanup = 162 since CLEANUP_LEVEL;
-    /// A metadata command with an operator's move or the steps of a bus, encoded like [`Tag::Meta`].
+    /// A metadata command with an operator's move of a replica, or with the steps that the sagas of a message bus have
+    /// used. It is encoded like [`Tag::Meta`].
     MetaHint = 163 since HINTS_LEVEL;
     /// A metadata command that sets a password, encoded like [`Tag::Meta`].
     MetaPassword = 164 since PASSWORDS_LEVEL;
-    /// A metadata command about push secrets in copies, encoded like [`Tag::Meta`].
+    /// A metadata command about push secrets in backups and mirrors, encoded like [`Tag::Meta`].
     MetaPushSecrets = 165 since PUSH_SECRETS_LEVEL;
     /// A change of the catalog with the detail of its audit event, encoded like [`Tag::Meta`].
     MetaCatalogWithDetail = 166 since AUDIT_DETAIL_LEVEL;

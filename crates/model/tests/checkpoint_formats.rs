@@ -46,7 +46,7 @@ fn group_commit(machine: &PartitionMachine) -> PartitionCommand {
 }
 
 #[test]
-fn the_bytes_of_format_9_never_change() {
+fn the_bytes_of_a_partition_checkpoint_of_format_9_never_change() {
     let redriven = RedriveMessage::new(5, at(3), MessageMeta::default(), Some(KeyHash(7)));
     let commands = [
         PartitionCommand::ImportStep(ImportStep::StartAt(Offset::new(2))),

@@ -88,7 +88,7 @@ fn push(url: &str, secret: Option<&str>) -> Push {
 }
 
 #[test]
-fn a_change_sets_the_etag_and_update_time_and_its_retry_does_not_undo_a_later_one() {
+fn pausing_a_subscription_sets_its_etag_and_update_time_and_a_retry_does_not_undo_a_later_resume() {
     let mut machine = with_subscription();
     let state = |machine: &MetaMachine| {
         let map = machine.cluster_map();

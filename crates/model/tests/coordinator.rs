@@ -101,7 +101,7 @@ fn the_coordinator_partition_of_a_group_id_never_changes() {
 }
 
 #[test]
-fn a_cut_keeps_a_checkpoint_and_trims_the_log_up_to_the_previous_cut() {
+fn a_coordinator_entry_with_the_cut_flag_keeps_a_checkpoint_and_trims_up_to_the_previous_such_entry() {
     let mut machine = Machine::new(MachineKind::Partition(HERE));
     let mut apply = |index, cut| {
         let changes = machine.apply(index, &entry(cut, Vec::new())).changes;
@@ -125,7 +125,7 @@ fn a_partition_with_records_refuses_coordinator_entries() {
 }
 
 #[test]
-fn a_limit_of_transactional_ids_keeps_its_bytes_and_needs_level_4() {
+fn the_init_command_with_a_limit_of_transactional_ids_keeps_its_bytes_and_needs_level_4() {
     let init = TransactionCommand::InitWithLimit {
         id: "t".to_owned(),
         timeout_ms: 9,

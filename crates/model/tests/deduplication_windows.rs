@@ -58,7 +58,7 @@ fn apply(machine: &mut MetaMachine, command: MetaCommand) -> (u64, u64) {
 }
 
 #[test]
-fn a_window_changes_like_any_other_setting_of_a_topic() {
+fn a_deduplication_window_changes_like_any_other_setting_of_a_topic() {
     let mut machine = cluster();
     let (window_ms, etag) = apply(&mut machine, create(DEDUPLICATION_MS_MIN));
     assert_eq!(window_ms, DEDUPLICATION_MS_MIN);
@@ -86,7 +86,7 @@ fn a_rejected_command_changes_neither_the_topic_nor_its_window() {
 }
 
 #[test]
-fn the_formats_with_windows_are_stable_and_not_exported() {
+fn the_formats_with_deduplication_windows_are_stable_and_not_exported() {
     let import = ImportCommand::Change(TopicId::new(1), ImportChange::DeduplicationWindow(1_000));
     let commands = [create(1_000), update("", None, 1_000), MetaCommand::Import(Box::new(import))];
     let golden: [&[u8]; 3] = [

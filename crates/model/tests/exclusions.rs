@@ -147,7 +147,7 @@ fn excluded_messages_are_counted_once_and_traced() {
 }
 
 #[test]
-fn the_counters_are_in_checkpoints_until_the_subscription_ends() {
+fn counts_of_filtered_and_failed_messages_are_in_checkpoints_until_the_subscription_is_deleted() {
     let mut partition = Partition::new();
     let first_format = partition.machine.checkpoint()[0];
     partition.exclude(&[Exclusion::Filtered, Exclusion::Filtered, Exclusion::Failed(String::new())]);
@@ -221,7 +221,7 @@ fn a_routes_copies_of_a_batch_are_logged_once_and_rejected_while_the_outbox_is_f
 }
 
 #[test]
-fn the_commands_keep_their_encoding_and_need_level_3() {
+fn commands_that_count_filtered_failed_and_lost_messages_keep_their_encoding_and_need_level_3() {
     let settled = Partition::new().exclude(&[Exclusion::Filtered, Exclusion::Failed("no".into())]);
     let lost = PartitionCommand::Account(Accounting::DeadLetterLost { subscription: SUBSCRIPTION, number: 4 });
     let encoded = [settled, lost, trim(0, 1), failed_route(3, true)].map(|command| command.encode().to_vec());

@@ -80,7 +80,7 @@ fn segments_of_removed_messages_are_freed_while_producers_keep_appending() {
 }
 
 #[test]
-fn the_command_and_the_checkpoint_keep_their_encoding() {
+fn remove_before_and_a_checkpoint_with_its_first_offset_keep_their_encoding() {
     let command = remove(1, 4, Some(2)).encode();
     assert_eq!((&command[..], command_level(&command)), (&[32, 3, 1, 4, 1, 7, 1, 2][..], 3));
     let mut machine = partition();

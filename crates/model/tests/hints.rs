@@ -44,7 +44,7 @@ fn pinned_move(machine: &MetaMachine) -> MetaCommand {
 }
 
 #[test]
-fn only_a_saga_step_that_no_state_has_named_can_skip_the_earlier_states() {
+fn the_subscription_for_a_saga_step_may_skip_earlier_saga_states_only_if_none_names_that_step() {
     let (mut machine, topic) = cluster(1);
     machine.apply(steps(topic, "do:reserve", 1_000));
     machine.apply(steps(topic, "do:charge", 2_000));

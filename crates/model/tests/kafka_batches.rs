@@ -124,7 +124,7 @@ fn the_broker_sets_the_greatest_timestamp_and_the_append_time() {
 }
 
 #[test]
-fn a_refusal_names_its_cause() {
+fn the_error_for_an_invalid_kafka_batch_names_its_cause() {
     let whole = sample().encode();
     let set =
         |at: usize, with: &[u8]| refusal(&forged(&whole, |bytes| bytes[at..][..with.len()].copy_from_slice(with)));

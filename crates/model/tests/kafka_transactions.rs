@@ -153,7 +153,7 @@ fn a_keyed_topic_refuses_transactions() {
 }
 
 #[test]
-fn an_import_hides_placeholders_but_no_message_with_their_producer_id() {
+fn an_import_hides_placeholders_for_aborted_records_but_not_a_real_message_with_their_producer_id() {
     let mut copy = Replica::new(PARTITION);
     let count = BATCH_RECORDS_MAX as u64 + 1;
     let batches = placeholder::batches(PARTITION, Offset::ZERO..Offset::new(count)).unwrap();

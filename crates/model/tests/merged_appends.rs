@@ -63,7 +63,7 @@ fn a_duplicate_a_gap_or_a_repeated_producer_rejects_the_entry_without_any_change
 }
 
 #[test]
-fn producers_that_share_entries_are_evicted_in_order() {
+fn producers_whose_batches_were_merged_into_one_log_entry_are_evicted_in_order() {
     let ids: Vec<(u64, u64)> = (1..=PRODUCERS_PER_PARTITION_MAX as u64 + 1).map(|id| (id, 0)).collect();
     let results = apply(ids.chunks(200).map(merged).chain([alone(1, 2), alone(2, 0)]));
     assert!(matches!(results[results.len() - 2..], [Err(AppendRejected::UnknownProducer { .. }), Ok((2, true))]));

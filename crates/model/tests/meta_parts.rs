@@ -397,7 +397,7 @@ fn from_level_6_on_a_new_timing_or_a_pause_records_the_period_in_which_a_schedul
 }
 
 #[test]
-fn only_the_last_periods_of_the_last_schedules_are_remembered() {
+fn ended_periods_are_remembered_only_up_to_a_limit_per_schedule_and_a_limit_on_schedules() {
     let mut machine = cluster_with_parts();
     register_both(&mut machine, 6);
     let ends = |machine: &MetaMachine, name: &str| {

@@ -70,7 +70,7 @@ fn a_repeated_command_or_a_clock_that_was_ahead_forgets_no_producer() {
 }
 
 #[test]
-fn the_formats_of_the_expiry_never_change() {
+fn the_formats_of_the_expiry_of_idle_producers_never_change() {
     let machine = &mut PartitionMachine::new(PARTITION);
     let command = PartitionCommand::ExpireProducers { time_ms: 5, idle_ms: 6 };
     assert_eq!((&command.encode()[..], command_level(&command.encode())), (&[59, 5, 6][..], UPKEEP_LEVEL));

@@ -106,7 +106,7 @@ fn copies_are_accepted_only_at_the_cursor_of_their_generation() {
 }
 
 #[test]
-fn an_aborted_rewrite_changes_no_offset_and_two_failures_wait_for_a_request() {
+fn an_aborted_rewrite_changes_no_offset_and_after_two_failures_only_a_new_request_starts_another() {
     let mut log = Log::new();
     let requests = Requests { erasure: 1, compaction: 2, erasure_without_compaction: 0 };
     let bytes = log.0.bytes();
@@ -132,7 +132,7 @@ fn a_rewrite_that_does_not_compact_leaves_the_compacted_offset() {
 }
 
 #[test]
-fn a_trim_is_accepted_only_with_the_present_number_of_seeks() {
+fn a_trim_of_settled_messages_is_refused_unless_it_names_the_current_seek_count() {
     let mut log = Log::new();
     log.apply(&PartitionCommand::CloseSegment);
     let trim = |seeks| CleanupStep::TrimSettled { offset: Offset::new(3), seeks };
@@ -142,7 +142,7 @@ fn a_trim_is_accepted_only_with_the_present_number_of_seeks() {
 }
 
 #[test]
-fn a_partition_without_a_rewrite_keeps_its_level() {
+fn a_checkpoint_needs_the_feature_level_of_rewrites_only_once_a_rewrite_has_begun() {
     let mut log = Log::new();
     assert!(Machine::Partition(log.0.clone()).level() < CLEANUP_LEVEL);
     log.accepts(begin());

@@ -98,7 +98,7 @@ fn contradicting_settings_are_refused() {
 }
 
 #[test]
-fn the_commands_have_stable_bytes_and_need_level_3() {
+fn commands_with_kafka_settings_a_partitioner_or_a_kafka_name_have_stable_bytes_and_need_level_3() {
     let import = |command| MetaCommand::Import(Box::new(command));
     let caller = Caller::Key("k".parse().unwrap());
     let grant = Grant { role: Role::Reader, pattern: Pattern::parse("a-*").unwrap() };
@@ -135,7 +135,7 @@ fn the_commands_have_stable_bytes_and_need_level_3() {
 }
 
 #[test]
-fn an_exported_map_has_a_released_format_and_can_be_completed() {
+fn an_exported_map_has_a_released_format_and_its_supplement_restores_the_kafka_names() {
     let mut machine = cluster();
     let longest = "9".repeat(249);
     for name in ["_schemas", "topic-1._schemas", &longest] {

@@ -120,13 +120,15 @@ pub enum MetaCommand {
     Options(Box<OptionsCommand>),
     /// Skip the ids and map versions that a lost part of the metadata log may have used.
     SkipIds,
-    /// Create or update a subscription, and change its numbered settings.
+    /// Create or update a subscription, and change its *numbered settings*: those from feature level 4 on, such as the
+    /// rate limit, which are stored under a number each.
     Settings(Box<crate::meta::numbered::SettingsCommand>),
     /// Create or update a queue or a compacted topic, or start an erasure.
     Cleanup(Box<CleanupCommand>),
     /// Start an operator's move, record the steps that sagas have used, or change how the cluster uses its zones.
     Hint(crate::meta::hints::HintCommand),
-    /// Export push secrets only to callers who may change their subscriptions.
+    /// From now on, give backups and mirrors a subscription's push secrets (its signing key, and the query of its URL)
+    /// only if their caller may change that subscription.
     RestrictPushSecrets,
     /// Like [`MetaCommand::Catalog`], with the detail for its audit event. The proposer supplies that text, because the
     /// state machine can't interpret documents.

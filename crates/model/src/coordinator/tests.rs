@@ -125,7 +125,7 @@ fn a_command_that_was_built_from_another_state_changes_nothing() {
 }
 
 #[test]
-fn a_full_coordinator_still_takes_changes_that_add_nothing() {
+fn a_coordinator_at_its_size_limit_still_accepts_changes_that_do_not_grow_its_state() {
     let mut state = Coordinator::default();
     assert_eq!(state.commit(at(1), commit(&[(1, 1)])), Ok(()));
     let mut large = OffsetCommit { group: "large".to_owned(), ..commit(&[(1, 1)]) };

@@ -45,16 +45,19 @@ pub struct CleanupFacts {
     pub unhandled: Option<UnhandledFacts>,
 }
 
-/// The messages that nobody has handled, and that are or will be removed.
+/// The *unhandled* messages of a partition: those that no subscription has acknowledged or otherwise finished, and that
+/// none will deliver. It counts those that are still stored, and those that were removed in that state.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UnhandledFacts {
     /// Whether the messages are jobs of a queue. Otherwise they are dead letters.
     pub is_queue: bool,
     /// How many unhandled messages are still stored.
     pub waiting: u64,
-    /// How many of the stored jobs a deleted subscription has left unfinished, while another consumer handled them.
+    /// How many of the `waiting` jobs are *abandoned*: one subscription has handled the job, but another was deleted
+    /// before it had processed it. A new subscription doesn't get these jobs, so the finding recommends a seek for
+    /// them.
     pub abandoned: u64,
-    /// The time until a queue may remove the first of them; `None`: it keeps them.
+    /// The time until a queue may remove the first of its unhandled messages; `None`: it keeps them.
     pub removed_in: Option<Duration>,
     /// How many unhandled messages were removed.
     pub removed: u64,

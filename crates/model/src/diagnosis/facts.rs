@@ -61,7 +61,8 @@ pub struct Facts {
     pub ineffective_settings: BTreeMap<String, BTreeMap<String, String>>,
     /// The topics that enforce a schema which was deleted.
     pub deleted_schemas: Vec<String>,
-    /// The resources of a closed cluster that lack an owner.
+    /// The subscriptions, routes and schedules that lack an owner although the cluster enforces access control. An
+    /// owner is the caller with whose permissions they run, so without one, no revocation stops them.
     pub ownerless: Vec<super::OwnerlessFacts>,
     /// The schedules that can't publish.
     pub schedules: Vec<super::ScheduleFacts>,
@@ -90,11 +91,11 @@ pub struct Facts {
     /// is the topic's name, and whether the exporting command is new enough to read the separate record of those
     /// messages.
     pub limited_exports: BTreeMap<(String, bool), Duration>,
-    /// The callers that a closed cluster keeps refusing.
+    /// The callers that keep being refused, in a cluster that enforces access control.
     pub refused_callers: Vec<super::RefusalFacts>,
     /// The Kafka clients that a node has lately refused.
     pub refused_clients: Vec<super::RefusedClientFacts>,
-    /// The callers that have lately reached their share of a limit, each with that limit.
+    /// The callers that have lately used up the part of a shared limit that one caller may have, each with that limit.
     pub reached_shares: BTreeSet<(String, String)>,
     /// The age from which a waiting message or transaction counts as stuck.
     pub stuck_after: Duration,

@@ -1,4 +1,5 @@
-//! The resources of a closed cluster that have no owner.
+//! The subscriptions, routes and schedules that have no owner, in a cluster that enforces access control. An *owner* is
+//! the caller with whose permissions such a resource runs. Without one, no revocation stops the resource.
 
 use super::{Facts, Finding, Rule, Subject};
 use crate::meta::owned::OwnedKind;

@@ -1,5 +1,6 @@
-//! Callers that a closed cluster keeps refusing, because they lack a permission or have reached their share of a limit.
-//! Their clients may show only closed connections.
+//! Callers that keep being refused by a *closed* cluster, which is one that enforces access control. They lack a
+//! permission, or have used up the part of a limit that one caller may have. Their clients may show only closed
+//! connections.
 
 use super::{Facts, Finding, Rule, Subject};
 

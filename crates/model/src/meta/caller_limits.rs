@@ -3,6 +3,8 @@
 //! A caller's *use* of a limit is what all resources take whose names it has the permission to create. Its *share* is
 //! the most that it may use. From [`SHARES_LEVEL`] on, each limit is a third higher, so that the share of a caller who
 //! is alone equals the earlier limit.
+//!
+//! A cluster is *closed* while it enforces access control.
 
 use std::fmt;
 

@@ -18,7 +18,8 @@ use crate::names::{SubscriptionName, TopicName};
 /// Maximum encoded size of a document, excluding its name and content.
 const DOCUMENT_OVERHEAD_BYTES: usize = 48;
 
-/// Pub/Sub documents by kind and name, and deleted topics that are kept for their subscriptions.
+/// The documents of the catalog by kind and name, and deleted topics that are kept for their subscriptions. A
+/// *document* holds the data of one resource of Google's Pub/Sub API, as bytes that only the broker interprets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Catalog {
     documents: BTreeMap<Kind, MeasuredMap<String, Arc<Document>>>,
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_command_changes_nothing() {
+    fn a_refused_catalog_command_leaves_the_metadata_unchanged() {
         let mut machine = MetaMachine::new();
         machine.change_catalog(write("s", None, Some(vec![0; 5 << 20]))).expect("there is room");
         let before = machine.clone();

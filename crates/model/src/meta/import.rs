@@ -74,7 +74,7 @@ pub enum ImportChange {
     Resource(ResourceChange),
     /// A change to a route.
     Route(RouteCommand),
-    /// A change to a Pub/Sub catalog document.
+    /// A change to a document of the catalog, which holds the settings, schemas and snapshots of the Pub/Sub API.
     Document(CatalogCommand),
     /// A new deduplication window, in ms.
     DeduplicationWindow(u64),

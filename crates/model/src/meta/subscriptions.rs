@@ -111,7 +111,8 @@ impl MetaMachine {
         self.subscriptions.next = SubscriptionId::new(id.get() + 1);
         self.subscriptions.requests.remember(request, id);
         self.subscriptions.table.insert(created.name.clone(), Arc::clone(&created));
-        // The document of a detached subscription with this name is now obsolete.
+        // A subscription that was detached through the Pub/Sub API is deleted, but its document stays in the catalog.
+        // The new subscription takes over the name, so that document must be pruned.
         if self.catalog.get(Kind::Subscription, created.name.as_str()).is_some() {
             self.pruning.request();
         }

@@ -163,7 +163,8 @@ impl MetaMachine {
         Ok(MetaReply::TopicUpdated { topic })
     }
 
-    /// Checks an update's etag and its single values, and that its retention fits the topic's Kafka settings.
+    /// Checks an update's etag, that its message size limit, labels and deduplication window are valid, and that its
+    /// Kafka settings are valid and fit the topic's retention.
     fn check_update(
         &self,
         topic: &TopicState,

@@ -258,7 +258,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_filter_behaves_like_a_plain_set(
+        fn an_offset_filter_behaves_like_a_plain_set_of_offsets(
             runs in proptest::collection::vec((10_u64..70, 0_u64..8), 0..20),
             (from, length) in (0_u64..90, 0_u64..90),
             skips_listed in any::<bool>(),

@@ -50,7 +50,8 @@ parts! {
     4 => gaps: super::gaps::Gaps;
     /// The state of the rewrites, which carry out compaction and erasure.
     5 => rewrites: super::rewrite::Rewrites;
-    /// The mark that the last expiry of idle producers has set.
+    /// The time and the newest append at the last expiry of idle producers. The next expiry forgets the producers that
+    /// haven't appended since.
     6 => producer_mark: Option<super::producer_expiry::Mark>;
     /// The messages in object storage.
     7 => tier: super::tier::Tier;
@@ -58,7 +59,8 @@ parts! {
     8 => jobs: super::jobs::Jobs;
     /// The kind of the running rewrite.
     9 => rewrite_kind: Option<super::rewrite::RewriteKind>;
-    /// How far the log holds outbox entries and half messages; `None` if the partition doesn't track that.
+    /// The last log index that holds outbox entries or half messages, which an erasure must rewrite too; `None` if the
+    /// partition doesn't track that.
     10 => staged: Option<super::staged::Staged>;
     /// The progress of schedules.
     11 => schedules: super::schedules::ScheduleLog;

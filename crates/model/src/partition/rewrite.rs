@@ -148,7 +148,9 @@ pub struct Generation {
     pub end: Offset,
 }
 
-/// The state of the source's rewrites that a mirror has last seen.
+/// How far the source partition had compacted its log and freed deleted ranges, when a mirror last looked. The mirror
+/// stores this in its copy, and compares it with the source's present values to find out whether the source has removed
+/// records since.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceMarks {
     /// The source's compacted offset when the copy began.

@@ -3,6 +3,8 @@
 //! One log entry, a *step*, appends occurrences and moves the progress past them, so that each is published once. The
 //! leader decides what is due. Replicas only check that the leader had seen the previous step, and that its cluster map
 //! isn't older than that step's.
+//!
+//! An *occurrence* is one of the times at which a schedule is due, and the message that it publishes for that time.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +48,9 @@ pub struct ScheduleProgress {
     pub missed: u64,
     /// The planned time and the offset of the last published occurrence.
     pub last: Option<(u64, Offset)>,
-    /// Whether the progress was imported. The imported log may have later occurrences.
+    /// Whether this progress was copied from another cluster by a restore or a mirror. The log may have been copied
+    /// later than the progress, and so hold occurrences after `through_ms`. The leader searches the log for those
+    /// before it publishes, so that it repeats none, and then clears this flag.
     pub is_imported: bool,
 }
 
@@ -55,7 +59,8 @@ pub struct ScheduleProgress {
 pub struct ProgressDetails {
     /// The number of occurrences that were already due when a pause or a new timing dropped them.
     pub dropped: u64,
-    /// The number of times of day that got no occurrence of their own, because the clocks were put forward.
+    /// The number of planned local times that got no occurrence of their own, because the time zone's clocks were put
+    /// forward over them.
     pub clock_skipped: u64,
     /// The progress in local time; `None` if the schedule has no times of day.
     pub local: Option<LocalProgress>,

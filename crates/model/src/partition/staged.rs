@@ -19,7 +19,7 @@ const DESTINATIONS_MAX: usize = 256;
 pub(crate) struct Staged {
     /// No later log entry or checkpoint holds a staged message.
     last_index: u64,
-    /// The other topics to which transactions have published while they acknowledged messages of this one.
+    /// The other topics to which transactions have published while they acknowledged messages of this partition.
     destinations: BTreeSet<TopicId>,
 }
 

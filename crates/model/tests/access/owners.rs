@@ -210,7 +210,7 @@ fn an_owner_can_revoke_a_key_unless_it_has_a_cluster_wide_grant() {
 }
 
 #[test]
-fn the_formats_of_level_3_are_stable_and_not_exported_by_default() {
+fn the_formats_of_owners_and_count_quotas_are_stable_and_not_exported_by_default() {
     let note = MetaCommand::AuditPublished { next: 7 };
     let golden = [138, 18, 132, 0, 0, 0, 3, 132, 12, 7, 1, 0, 1, b'a', 1];
     assert_eq!(attributed("key:a", true, &note).encode()[..], golden);

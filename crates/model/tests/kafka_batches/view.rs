@@ -25,7 +25,7 @@ fn pairs(attributes: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[test]
-fn a_key_is_text_base64_or_a_hash() {
+fn a_kafka_key_becomes_an_ordering_key_as_text_as_base64_or_as_a_hash() {
     let of = |key: &[u8]| {
         let sent = KafkaRecord::of("v").keyed(key.to_vec());
         let record = view(sent.clone());

@@ -120,7 +120,7 @@ fn the_exported_generation_grows_with_an_erasure_once_something_was_removed() {
 }
 
 #[test]
-fn the_new_steps_and_parts_match_golden_bytes_and_need_level_5() {
+fn partial_compaction_replacement_and_outbox_tracking_match_golden_bytes_and_need_level_5() {
     let hex = |bytes: &[u8]| String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
     let steps = [
         compact_before(2),

@@ -58,7 +58,7 @@ fn subscribed() -> Log {
 }
 
 #[test]
-fn a_step_of_a_former_leader_or_from_an_older_map_appends_nothing() {
+fn a_schedule_command_from_a_former_leader_or_an_older_cluster_map_appends_nothing() {
     let mut log = Log::new();
     assert!(matches!(log.apply(&occurrence(0, 9)), Reply::Partition(Ok(_))));
     for stale in [occurrence(0, 9), occurrence(0, 10), occurrence(1, 8)] {
@@ -110,7 +110,7 @@ fn progress_details_stay_until_their_schedule_is_deleted_or_created_again() {
 }
 
 #[test]
-fn the_formats_of_details_have_level_6_and_never_change() {
+fn the_formats_of_a_schedules_progress_details_have_level_6_and_never_change() {
     let mut log = Log::new();
     log.apply(&occurrence_with_details());
     assert_eq!(Machine::Partition(log.0.clone()).level(), 6);

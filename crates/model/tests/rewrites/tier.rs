@@ -51,7 +51,7 @@ fn tier_steps_are_refused_if_a_retained_offset_would_be_in_neither_log_nor_manif
 }
 
 #[test]
-fn a_rewrite_of_the_local_part_keeps_the_size_of_the_tier() {
+fn rewriting_the_local_log_keeps_the_counted_size_of_the_messages_in_object_storage() {
     let mut log = Log::new();
     let one = log.0.bytes() / 3;
     log.apply(&PartitionCommand::CloseSegment);

@@ -1,4 +1,6 @@
-//! Deletions that the log start has passed.
+//! Tests that a partition remembers which messages were deleted, even after retention has trimmed their offsets. It
+//! does so from its first `DeleteTracked` command on. Backups and mirrors need this, because their logs may still have
+//! those messages.
 
 use quorate_model::partition::import::Positions;
 
@@ -14,7 +16,7 @@ fn trim_all(log: &mut Log) {
 }
 
 #[test]
-fn only_a_partition_that_tracks_its_deletions_exports_them_after_a_trim() {
+fn backups_learn_of_deleted_messages_in_a_trimmed_log_only_after_a_delete_tracked_command() {
     let mut log = Log::new();
     log.apply(&PartitionCommand::Delete { ranges: ranges(&[0]) });
     assert!(log.0.has_untracked_deletions());
@@ -49,7 +51,7 @@ fn an_importing_partition_exports_imported_deletions_that_lie_before_its_log_sta
 }
 
 #[test]
-fn the_command_and_the_part_match_golden_bytes_and_need_level_5() {
+fn delete_tracked_and_a_checkpoint_with_trimmed_deletions_match_golden_bytes_and_need_level_5() {
     let mut log = Log::new();
     let command = PartitionCommand::DeleteTracked { ranges: ranges(&[1]) };
     assert_eq!(command_level(&command.encode()), 5);

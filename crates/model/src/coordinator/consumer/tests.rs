@@ -102,7 +102,7 @@ fn a_partition_moves_only_after_its_owner_has_given_it_up() {
 }
 
 #[test]
-fn a_new_topic_that_matches_an_expression_is_divided_at_once() {
+fn a_new_topic_that_matches_a_regex_is_divided_at_once_among_the_members_with_that_regex() {
     let matching = |names: &[&str], beat| Heartbeat {
         names: None,
         regex: Some("t.*".to_owned()),
@@ -144,7 +144,7 @@ fn a_static_member_restarts_without_a_rebalance() {
 }
 
 #[test]
-fn a_group_revokes_a_deleted_topic_and_assigns_its_recreated_one() {
+fn a_group_revokes_the_partitions_of_a_deleted_topic_and_assigns_those_of_a_new_one_with_its_name() {
     let mut world = World::new(1);
     assert_eq!(world.answer(&join("a")), "1 [0]");
     world.topics.clear();

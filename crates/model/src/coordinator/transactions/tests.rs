@@ -74,7 +74,7 @@ impl Driver {
 }
 
 #[test]
-fn the_older_protocol_keeps_its_epoch_and_writes_only_to_added_partitions() {
+fn a_producer_without_kip_890_keeps_its_epoch_and_writes_only_to_partitions_that_it_has_added() {
     let mut it = Driver::new();
     let bytes = Driver::new().state.bytes();
     assert_eq!(it.end(FIRST, false, false), Err(Refusal::InvalidState));

@@ -1,5 +1,7 @@
 //! The delivery controls of subscriptions, the Kafka settings of topics, and the update times of both. They are kept
 //! apart from [`TopicState`] and [`SubscriptionInfo`], whose encodings are released.
+//!
+//! A subscription's *controls* are its pause, its circuit breaker and its push destination.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,7 +74,8 @@ pub enum SubscriptionCommand {
     Update(SubscriptionChange),
     /// Create or update a route.
     Route(RouteCommand),
-    /// Create or update a subscription together with its Pub/Sub document.
+    /// Create or update a subscription, and in the same command write its document in the catalog. That document holds
+    /// the settings that only Google's Pub/Sub API has, as bytes that the metadata group doesn't interpret.
     Catalog(CatalogCommand),
 }
 
@@ -87,7 +90,8 @@ impl Measure<SubscriptionId> for Arc<DeliveryControls> {
 }
 
 impl Details {
-    /// The details of a copied cluster: only the controls are exported.
+    /// Builds the details for a cluster map that was read from a backup or from a mirror's source. It has only the
+    /// subscriptions' controls, because the other details aren't exported with them.
     pub fn of(controls: Controls) -> Self {
         Self { controls: controls.into(), ..Self::default() }
     }

@@ -1,4 +1,6 @@
 //! [`LaterSettings`]: the exported settings that need feature level 6 or a higher one.
+//!
+//! In this file, a *command* is a run of the command line that makes a backup or a mirror, and not a Raft command.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -94,13 +94,14 @@ parts! {
     5 => leader_epoch_bases: SharedMap<TopicId, u64>, Topics;
     /// The last erasure, and the interval of regular ones.
     6 => erasure: Erasure, Erasures;
-    /// The partitions of which an operator has moved a replica.
+    /// The *pinned* partitions, which the balancer leaves alone because an operator has placed or moved their replicas.
     7 => pins: BTreeSet<PartitionId>, Nodes;
     /// For each topic that holds the states of sagas, the steps that those states have named as their next one.
     8 => saga_steps: SharedMap<TopicId, SagaSteps>, Statistics;
     /// How the cluster uses its zones.
     9 => zones: Zones, Nodes;
-    /// Whether every caller who may export the metadata gets its push secrets, as below feature level 4.
+    /// Whether every caller who may export the metadata also gets the signing keys and URL queries of push
+    /// subscriptions, as below feature level 4.
     10 => exports_push_secrets: bool, Nodes;
     /// The mirrored subscriptions that have a push secret here, although the source hides its secret from the mirror.
     11 => unseen_push_secrets: BTreeSet<SubscriptionId>, Statistics;

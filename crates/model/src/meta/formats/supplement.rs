@@ -1,4 +1,7 @@
 //! [`MapSupplement`]: the settings that backups and mirrors carry beside the exported cluster map.
+//!
+//! In this file, a *command* is a run of the command line, such as `quorate backup` or `quorate mirror`. Those of
+//! earlier releases must still be able to decode the map that a newer cluster exports.
 
 use std::sync::Arc;
 

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_bypasses_the_running_total_fails_the_recount() {
+    fn a_recount_of_the_sizes_detects_an_entry_that_was_inserted_without_updating_the_total() {
         let mut map = MeasuredMap::<u8, Size>::default();
         map.insert(1, Size(10));
         assert!(map.equals_recount());

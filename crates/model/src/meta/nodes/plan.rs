@@ -295,8 +295,8 @@ impl Plan<'_> {
         };
         let is_movable = |index: &usize| self.movable.allows(self.groups[*index].cost);
         let mut candidates: Vec<usize> = (0..self.groups.len()).filter(is_movable).collect();
-        // A plan without slack, which follows a change of the nodes, ignores the cost. Otherwise a new node would get
-        // only idle partitions.
+        // After a change of the nodes, the plan balances exactly (`AnyWithoutSlack`). It then ignores how much a move
+        // disturbs clients, because a new node would otherwise get only idle partitions.
         let cost = |group: &PlannedGroup| (self.movable != Movable::AnyWithoutSlack).then_some(group.cost);
         candidates.sort_by_cached_key(|index| (cost(&self.groups[*index]), rank(&self.groups[*index]), *index));
         candidates

@@ -1,4 +1,7 @@
 //! The settings by which messages are removed before they reach a retention limit: queues, compaction and erasure.
+//!
+//! A *queue* is a topic that removes messages once no subscription needs them; its messages are called *jobs*. An
+//! *erasure* is a cluster-wide request to remove deleted messages from storage, where they are otherwise only hidden.
 
 use std::sync::Arc;
 
@@ -18,9 +21,11 @@ use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Retention};
 use crate::partition::rewrite::Requests;
 use crate::period::Period;
 
-/// Kafka's name for the uncompacted bytes from which a partition is compacted.
+/// The name of Kafka's topic setting for the size that makes a compaction due: a partition is compacted once this many
+/// bytes were appended since its last compaction, and they also reach [`CompactionRules::dirty_ratio`].
 pub const SEGMENT_BYTES: &str = "segment.bytes";
-/// Kafka's name for the age of uncompacted records from which a partition is compacted.
+/// The name of Kafka's topic setting for the age that makes a compaction due: a partition is compacted once its oldest
+/// uncompacted record is this old, and the uncompacted bytes also reach [`CompactionRules::dirty_ratio`].
 pub const SEGMENT_MS: &str = "segment.ms";
 /// Kafka's name for [`CompactionRules::min_lag_ms`].
 pub const MIN_LAG_MS: &str = "min.compaction.lag.ms";
@@ -32,8 +37,9 @@ pub(in crate::meta) const DIRTY_RATIO: &str = "min.cleanable.dirty.ratio";
 
 const DAY_MS: u64 = 86_400_000;
 
-/// For how long a queue keeps acknowledged messages, unless it sets another time. An hour leaves time for redrives,
-/// seeks, mirrors and ledgers.
+/// For how long a queue keeps acknowledged messages, unless it sets another time. An hour leaves time for those who
+/// still need such a message: a redrive, a seek, a mirror, or a ledger, which records the hashes of a topic's messages
+/// outside the cluster.
 pub const QUEUE_ACKNOWLEDGED_MS: u64 = 3_600_000;
 /// The shortest and the longest interval of regular erasures.
 const ERASURE_INTERVAL_MS: std::ops::RangeInclusive<u64> = 60_000..=3_650 * DAY_MS;

@@ -1,4 +1,6 @@
-//! Kafka's topic names and settings. An exported map omits them, so that released commands can decode it.
+//! Kafka's topic names and settings. The cluster map that is exported for a backup or a mirror omits them, so that the
+//! `quorate` commands of earlier releases can still decode it. An *extended* name is one that only feature level 3
+//! allows, because it doesn't begin with a letter.
 
 use std::collections::BTreeMap;
 

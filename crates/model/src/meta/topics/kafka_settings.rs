@@ -25,7 +25,8 @@ pub const RETENTION_BYTES: &str = "retention.bytes";
 /// The name of the setting for a topic's `max_message_bytes`.
 pub const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 
-/// The name of the setting that gives the limits on size and timestamps Kafka's meaning. Kafka has no such setting.
+/// The name of the setting that, with the value `kafka`, makes `max.message.bytes` limit a producer's compressed batch,
+/// and makes the limits on timestamps apply. Kafka has no such setting, because it always behaves that way.
 pub const RECORD_LIMITS: &str = "record.limits";
 /// The name of the setting for [`ClusterMap::keeps_source_partition`]. Kafka has no such setting.
 pub const KEEP_SOURCE_PARTITION: &str = "keep.source.partition";

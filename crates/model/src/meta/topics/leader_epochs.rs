@@ -21,8 +21,9 @@ const NUMBERS_MAX: u64 = 1 << 22;
 /// below the base of a topic that is created later.
 const EPOCHS_PER_COPY: u32 = EPOCHS_PER_TOPIC / 2;
 
-/// The part of a base that comes from a time. It counts seconds, which outgrow a Raft term, because a partition has
-/// fewer than one election a second.
+/// The part of a base that comes from a time: the seconds since [`ORIGIN_MS`]. A partition has fewer than one election
+/// a second, so this number grows faster than its Raft term. A later topic therefore starts above the epochs that an
+/// earlier one has reached.
 fn base_at(time_ms: u64) -> u32 {
     let seconds = Duration::from_millis(time_ms.saturating_sub(ORIGIN_MS)).as_secs();
     u32::try_from(seconds).unwrap_or(u32::MAX).min(i32::MAX.unsigned_abs() / 4 * 3)

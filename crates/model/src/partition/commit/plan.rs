@@ -180,9 +180,9 @@ impl Plan {
         Ok(Verdict::Accepted(Vec::new()))
     }
 
-    /// Accepts the messages of a publish, except the duplicates. It looks for each message under both hashes of its id,
-    /// with and without the ordering key. A retry may span the upgrade to feature level 3, and a new leader may not
-    /// know of that upgrade yet.
+    /// Accepts the messages of a publish, except the duplicates. A deduplication id is remembered under a hash: of the
+    /// id alone at feature level 2, and of the id with the ordering key from level 3 on. This looks for both hashes,
+    /// because a retry may span that upgrade, and a new leader may not know of the upgrade yet.
     fn publish(&mut self, ids: &[Option<u128>], keyed_ids: &[Option<u128>], batch: &Payload) -> Verdict {
         let Deduplication { window_ms, is_per_key } = self.known.deduplication;
         // The hash without the ordering key also matches messages of other keys. So it counts only for the default
@@ -302,13 +302,18 @@ impl Plan {
         Ok(verdict)
     }
 
-    /// Checks the positions in a client's ack ids, and returns how many settled intervals they add. Only the leader
-    /// checks this, and not the state machine: logs may already hold entries that fail the check, and every version
-    /// must apply them alike.
+    /// Checks the messages that a transaction acknowledges: each ack id must name a message that is in the log and, if
+    /// delayed, already released for delivery. Returns how many *settled intervals* the acks add. A subscription stores
+    /// its settled messages as such ranges, so an ack that touches no existing range makes its state larger.
     ///
-    /// A transaction outlives leases and leaders, so its leases aren't checked. A subscriber can therefore acknowledge
-    /// messages that it never received, bypassing the dispatcher's limit on intervals. The limit here keeps the
-    /// checkpoint within its size. It is twice the dispatcher's, because skipped messages are settled with a delay.
+    /// Only the leader checks this, and not the state machine: logs may already hold entries that fail the check, and
+    /// every version must apply them alike.
+    ///
+    /// The dispatcher limits the number of intervals by holding back deliveries. That doesn't limit a transaction: it
+    /// outlives leases and leaders, so its leases aren't checked, and it can acknowledge messages that were never
+    /// delivered. So this function has a limit of its own, which keeps the checkpoint within its size. It is twice the
+    /// dispatcher's, because the messages that the dispatcher skips are settled with a delay, and leave gaps until
+    /// then.
     fn check_positions(
         &self,
         machine: &PartitionMachine,

@@ -157,7 +157,8 @@ impl PartitionMachine {
     /// skipped.
     fn fail_routed(&mut self, id: SubscriptionId, offset: Offset, error: String, dead_letter_ms: Option<u64>) {
         let Some(state) = self.subscriptions.states.get_mut(&id) else { return };
-        // Feature level 5 records no outcomes of a route.
+        // At feature level 5, a subscription has no record of ends, and doesn't record how a route's messages have
+        // ended.
         let has_outcome = state.ends().is_some();
         let letter = |ms| DeadLetter { offset, attempts: 1, first_delivered_ms: ms, returned_ms: ms, error };
         let letter = dead_letter_ms.map(letter).filter(|letter| state.outbox.push(letter.clone()));

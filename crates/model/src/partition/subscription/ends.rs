@@ -3,6 +3,8 @@
 //! An ack stores nothing but the settled position. So a settled message counts as acknowledged only if no other end is
 //! recorded for it. [`Outcomes`] records the dead, expired and cancelled messages. [`Ends`], the *record of ends*, adds
 //! the messages for which a filter or a route has failed, and the messages whose ends are unknown.
+//!
+//! A message's *end* is the way in which its delivery has finished, such as an ack, an expiry or a skip by the filter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,7 +92,8 @@ struct Unrecorded {
     extent: Incomplete,
 }
 
-/// Limits which of a subscription's settled messages have no recorded end, and says what is still known about them.
+/// Describes where a subscription's record of ends is incomplete: up to which offset settled messages may lack a
+/// recorded end, and what is still known about those messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Incomplete {
     /// The ends of the messages from this offset on are recorded.

@@ -68,7 +68,7 @@ pub(super) const ROWS: &[Row] = &[
     ),
     row(
         "trim-ignores-seek",
-        test(1, "model", "rewrites::a_trim_is_accepted_only_with_the_present_number_of_seeks"),
+        test(1, "model", "rewrites::a_trim_of_settled_messages_is_refused_unless_it_names_the_current_seek_count"),
         "ignores a seek",
         20,
     ),

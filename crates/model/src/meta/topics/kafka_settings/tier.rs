@@ -23,7 +23,8 @@ impl KafkaSettings {
         if !is_set(ENABLE) {
             return Err("has no effect without remote.storage.enable");
         }
-        // With Kafka's -1 and -2, messages stay local until retention removes them.
+        // Kafka's special values -1 (no limit) and -2 (the same as the topic's retention) don't parse as `u64`. They
+        // set no local limit, so messages stay on the local disks until retention removes them.
         let limit = |name: &str| self.0.get(name)?.parse::<u64>().ok();
         let age_ms = limit(LOCAL_MS).filter(|ms| *ms < FOREVER_MS);
         let limits = Retention { age_ms, bytes: limit(LOCAL_BYTES), messages: None };

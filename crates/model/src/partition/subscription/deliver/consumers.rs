@@ -1,4 +1,6 @@
 //! The recent results of each consumer, and how it compares with its peers (docs/design/failing-consumers.md).
+//!
+//! A *probe* is a single message that a failing consumer gets, to test whether it works again.
 
 use std::collections::BTreeMap;
 
@@ -173,7 +175,10 @@ impl Consumer {
         self.has_just_failed
     }
 
-    /// Whether the consumer may be the only cause of a message's failures.
+    /// Whether the failures of the message in `held` may be this consumer's fault, and not the message's. That requires
+    /// that the consumer has acknowledged nothing since the message's first delivery. In addition, the message's
+    /// previous failure must have been here too, or the consumer must have failed [`FAILURES_MIN`] messages in a row.
+    /// At a message's first failure, it is enough that the consumer has never acknowledged anything.
     pub(super) fn may_be_cause_of(&self, held: &Lease) -> bool {
         let failed_only_here = match held.failed_at {
             Some(_) => held.failed_at == held.consumer,

@@ -1,4 +1,6 @@
 //! Adds sessions, and delivers ready messages to them.
+//!
+//! A *session* is one stream or one pull of a subscriber. Its *credit* is how much more its flow control lets it get.
 
 use std::collections::BTreeSet;
 
@@ -223,7 +225,8 @@ impl Dispatcher {
         self.make_due(now_ms);
         let mut count = 0;
         while self.pending.observed.len() < NOTES_MAX / 2 {
-            // At the limit of settled intervals, a message behind an unexpired one would add another.
+            // At the limit of settled intervals, only the first ready message may expire. Settling one behind an
+            // unexpired message would add another interval.
             let only = self.ready.first().filter(|_| self.is_scattered());
             let is_expired = |position, ready: &Ready| {
                 ready.meta.has_expired(time_of_day_ms) && only.is_none_or(|first| first == position)

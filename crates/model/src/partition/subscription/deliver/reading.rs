@@ -91,7 +91,8 @@ impl Dispatcher {
         if read.start > self.first_unsettled(lane, begun) || read.end <= begun {
             return;
         }
-        // Also skips the positions before the subscription's start, since each would otherwise cost an interval.
+        // Also settles the positions before the subscription's start. Left unsettled, they would split the lane's
+        // settled positions into more intervals, whose number is limited.
         let mut from = if self.read.contains_key(&lane) { begun } else { LanePosition::FIRST };
         self.read.insert(lane, read.end);
         let wanted = |place: LanePosition| (begun..read.end).contains(&place) && place.offset >= self.floor;

@@ -189,10 +189,12 @@ impl Dispatcher {
         attempts
     }
 
-    /// Raises the subscription's limit of attempts by one, if a subscriber has crashed during a message's last attempt
-    /// and another message may have caused the crash. The caller restores the limit afterwards. This also clears the
-    /// message's error text. The SDKs run a redelivery without an error text while no other message runs, so only a
-    /// crash during such a redelivery is the message's own fault.
+    /// Gives a message one more attempt if its subscriber has crashed during the last one, because another message that
+    /// ran at the same time may have caused the crash. It does so by raising the subscription's limit of attempts by
+    /// one; the caller restores the limit afterwards.
+    ///
+    /// This also clears the message's error text, because the SDKs run a redelivery without an error text while no
+    /// other message runs. A crash during such a redelivery is the message's own fault, and earns no further attempt.
     fn spare_last_attempt(&mut self, lease: LeaseId) {
         let is_last = |held: &&Lease| self.rules.max_attempts.is_some_and(|most| held.attempt >= most);
         let Some(&Lease { position, attempt, .. }) = self.leases.get(lease).filter(is_last) else { return };
