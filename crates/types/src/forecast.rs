@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forecast_states_its_window() {
+    fn the_text_of_a_forecast_names_the_period_over_which_its_trend_was_measured() {
         let time = Some(Duration::from_millis(3_912_345));
         let window = Duration::from_secs(600);
         assert_eq!(Forecast { time, window, warning: false }.to_string(), "in 1h 5m (by the last 10m)");

@@ -242,7 +242,8 @@ pub const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of bytes of all Pub/Sub settings, schemas and snapshots. They are part of the cluster map.
 pub const CATALOG_BYTES_MAX: u64 = 8 << 20;
 
-/// Largest export of a partition's positions and pending transactions. It is imported as one log entry.
+/// Largest export of a partition's *positions*: the delivery state of its subscriptions, its deletions and its pending
+/// transactions, which a backup or a mirror copies beside the log. It is imported as one log entry.
 pub const POSITIONS_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of batches in one request to import, or in one exported page.
 pub const IMPORT_BATCHES_MAX: usize = 256;

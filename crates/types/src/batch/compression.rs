@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reused_buffer_shows_nothing_of_an_earlier_payload() {
+    fn the_reused_decompression_buffer_shows_nothing_of_an_earlier_payload() {
         for codec in [Codec::Lz4, Codec::Zstd] {
             // The third payload is too large for the reused buffer.
             for payload in [orders(1000), vec![7; 5000], orders(20_000), orders(10)] {
