@@ -60,7 +60,7 @@ fn compaction_lets_only_a_committed_record_replace_an_older_record() {
 }
 
 #[test]
-fn kafkas_settings_start_a_compaction_without_a_request() {
+fn a_topic_with_kafkas_cleanup_policy_compact_is_compacted_automatically() {
     let cluster = Cluster::start(1);
     let kafka = Kafka::new(&cluster, None);
     cluster.line("topic create t").ok();

@@ -19,7 +19,8 @@ fn backups_mirrors_and_ledgers_get_a_message_that_was_published_behind_an_open_t
     let source = Cluster::start(1);
     let directory = tempfile::tempdir().unwrap();
     let run = |commands: &str| typed(&source, directory.path(), commands).ok();
-    // The ledger may sign the aborted offset as missed, and then exits with code 3.
+    // The signer may record the aborted offset as a message that was gone before it could be signed, and then exits
+    // with code 3.
     let sign = "quorate ledger run t --store store --key k.key --once || test $? = 3";
     run("quorate ledger keygen example.com/test --file k.key");
     run("quorate topic create t --partitions 1; quorate pub t before");
@@ -43,7 +44,7 @@ fn backups_mirrors_and_ledgers_get_a_message_that_was_published_behind_an_open_t
 }
 
 #[test]
-fn an_open_transaction_holds_up_no_backup_and_the_next_run_has_its_records() {
+fn a_backup_leaves_out_the_records_of_an_open_transaction_and_the_next_backup_has_them_once_committed() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
     let kafka = Kafka::new(&cluster, None);

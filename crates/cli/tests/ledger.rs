@@ -1,4 +1,5 @@
-//! `quorate ledger`: proofs, signers that are interrupted, and topics whose messages differ from the signed ones.
+//! `quorate ledger`: proofs, signers that are interrupted, and topics whose messages differ from the signed ones. A
+//! ledger is a signed Merkle tree of a partition's messages, and the signer is the process `quorate ledger run`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -192,7 +193,7 @@ echo damaged > store/t/0/steps/00000000000000000002; kill -CONT {pid}"
 }
 
 #[test]
-fn the_records_of_an_aborted_transaction_are_not_missed_messages() {
+fn a_ledger_audit_counts_the_records_of_an_aborted_transaction_as_aborted_and_not_as_missed() {
     let setup = Setup::new(Cluster::start(1));
     let kafka = Kafka::new(&setup.cluster, None);
     let transaction = kafka.begin("app", std::time::Duration::from_secs(60)).unwrap();

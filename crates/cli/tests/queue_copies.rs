@@ -1,4 +1,5 @@
-//! Backups and mirrors of a queue that removes its acknowledged jobs while it is being copied.
+//! Backups and mirrors of a queue while it removes messages. A queue is a topic that removes each message (a *job*)
+//! once all subscriptions have acknowledged it.
 
 #![allow(clippy::unwrap_used)]
 
@@ -95,7 +96,7 @@ async fn a_queue_keeps_the_acknowledged_jobs_that_a_running_backup_still_has_to_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_takes_newer_positions_if_a_queue_has_removed_jobs_that_it_had_not_read() {
+async fn jobs_that_a_queue_removes_during_a_backup_are_restored_as_acknowledged() {
     assert_eq!(back_up_while_draining(true).await, (JOBS, 0), "jobs are neither handled nor waiting");
 }
 
@@ -110,8 +111,8 @@ async fn a_mirrored_queue_keeps_its_jobs_and_their_states_until_a_newer_sync_com
     let mirror = target.background(&format!("mirror run --topic jobs --from {}", source.servers().join(",")), "log");
     wait_for_sync(&target, "jobs");
     drop(mirror);
-    // A mirror sends this request if the source's log starts at a later offset. The mirror may then die before it sends
-    // the subscriptions' new positions.
+    // A mirror sends the following `ImportPartition` request if the source's log starts at a later offset than the
+    // copy's. The mirror may then die before it sends the subscriptions' new positions.
     let exported = target.client().archive().export_metadata(ExportMetadataRequest::default()).await.unwrap();
     let group_id = ClusterMap::decode(&exported.cluster_map).unwrap().topic("jobs").unwrap().partitions[0].group.get();
     let request = ImportPartitionRequest { group_id, start_offset: Some(100), ..Default::default() };

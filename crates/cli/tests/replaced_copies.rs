@@ -18,7 +18,7 @@ fn delete_last(cluster: &Cluster, topic: &str, key: &str) {
 }
 
 #[test]
-fn a_mirror_has_the_values_of_its_source_whichever_side_compacted_before_a_deletion() {
+fn a_mirror_matches_its_source_after_a_message_deletion_whichever_cluster_had_compacted() {
     let source = Cluster::start(1);
     let target = Cluster::start(1);
     let topics = ["there", "here"];
@@ -181,7 +181,7 @@ fn a_watch_that_resumes_on_a_restored_store_is_reset() {
     let before = watch(&cluster, &json!([])).unwrap();
     assert_eq!(watch(&cluster, &before).as_ref(), Ok(&before));
     run("quorate topic delete s; quorate restore b");
-    // A released SDK for Rust doesn't send the position's field `history` back.
+    // The Rust SDK of earlier releases doesn't send the position's field `history` back.
     let without_history = json!([[before[0][0], before[0][1], 0]]);
     for _ in ["the gap is pending", "a record follows it"] {
         for positions in [&before, &without_history] {

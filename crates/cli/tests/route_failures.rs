@@ -67,7 +67,7 @@ fn a_route_counts_every_message_that_it_skips_but_logs_only_a_few_warnings() {
 }
 
 #[test]
-fn a_failed_message_is_a_dead_letter_or_shows_as_failed_also_after_a_failover() {
+fn a_message_on_which_a_filter_or_route_expression_fails_is_dead_lettered_or_counted_also_after_a_failover() {
     let cluster = cluster_with(3, &["orders", "large", "odd"]);
     let rule = "--from orders --to large --when json.total>100 --key json.customer";
     cluster.line(&format!("route create keeps {rule} --dead-letters odd")).ok();

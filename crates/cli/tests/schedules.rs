@@ -239,7 +239,7 @@ fn a_scheduled_task_without_data_is_published_with_the_data_null() {
 }
 
 #[test]
-fn pausing_counts_occurrences_blocked_by_a_full_queue_as_dropped_and_copies_keep_that_count() {
+fn pausing_a_schedule_counts_runs_that_a_full_queue_refused_as_dropped_and_restore_and_mirror_keep_the_count() {
     let source = Cluster::start(1);
     let mirror = Cluster::start(1);
     let restored = Cluster::start(1);

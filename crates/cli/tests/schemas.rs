@@ -243,7 +243,7 @@ fn a_backward_compatible_schema_can_be_widened_and_a_known_definition_reuses_its
 }
 
 #[test]
-fn only_a_backward_compatible_protobuf_schema_refuses_bad_bytes_in_a_new_field() {
+fn a_wrong_wire_type_in_an_added_protobuf_field_passes_with_full_compatibility_and_is_refused_with_backward() {
     let cluster = Cluster::start(1);
     let put = |fields: &str, flags: &str| {
         let file = save(&cluster, "order.proto", &format!("syntax = 'proto3'; message Order {{ {fields} }}"));

@@ -49,7 +49,7 @@ fn a_push_url_is_shown_and_exported_whole_only_for_those_who_may_change_it() {
 }
 
 #[test]
-fn a_password_belongs_to_one_key_is_never_stored_and_is_restored() {
+fn a_scram_login_belongs_to_one_api_key_and_survives_a_restore_and_its_password_is_in_no_stored_file() {
     let teams = Teams::start(1);
     let copy = Cluster::start(1);
     let file = teams.file("password");

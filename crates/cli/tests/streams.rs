@@ -118,7 +118,7 @@ async fn event_streams_accept_one_of_concurrent_appends_and_survive_a_full_resta
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retention_truncates_streams() {
+async fn retention_removes_a_streams_oldest_events_and_loading_its_state_then_fails() {
     let cluster = Cluster::start(1);
     cluster.run(&["topic", "create", "sums", "--keyed", "--retention-messages", "10"]).ok();
     let client = cluster.client();

@@ -1,4 +1,5 @@
-//! Topics with a local retention in the directory of `quorate dev`: settings, encryption, Kafka, routes and copies.
+//! Tiered storage: topics with a local retention move their older messages to an object store, the *tier*, which is a
+//! directory under `quorate dev`. Covers settings, encryption, Kafka, routes, backups and salvage.
 
 #![allow(clippy::unwrap_used)]
 
@@ -118,7 +119,7 @@ quorate backup create b; quorate backup verify b");
 }
 
 #[test]
-fn a_route_drops_the_priority_for_a_topic_with_a_tier() {
+fn a_route_drops_a_messages_priority_if_its_destination_topic_uses_tiered_storage() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     run("quorate topic create jobs; quorate topic create history --local-retention 0s");
@@ -128,7 +129,7 @@ fn a_route_drops_the_priority_for_a_topic_with_a_tier() {
 }
 
 #[test]
-fn an_encrypted_node_uploads_nothing_without_a_key() {
+fn a_node_with_an_encrypted_disk_uploads_nothing_to_the_tier_without_a_tier_key_file() {
     let cluster = Cluster::start_with(1, &["--encrypted"]);
     cluster.line("topic create log --local-retention 0s").ok();
     cluster.reconfigure(1, &[("tier", "key_file", None)]);

@@ -56,8 +56,8 @@ pub struct Replay {
     /// The offsets that count as deleted although their batches are yielded: those of aborted Kafka transactions, and
     /// those that rewrites have freed during the replay.
     aborted: Vec<Range<Offset>>,
-    /// Set if the log begins with a rewrite: a second replay that yields the blocks of messages which the rewrite
-    /// copied. It runs before this replay yields the appended batches.
+    /// Set if the log begins with a rewrite (a compaction or an erasure): a second replay that yields the blocks of
+    /// surviving messages which the rewrite copied. It runs before this replay yields the appended batches.
     copies: Option<Box<Replay>>,
     /// The generation of a rewrite. In the second replay, that is the rewrite whose blocks it yields. In the main
     /// replay, it is set once those blocks have turned out to be incomplete.
@@ -267,8 +267,7 @@ impl Replay {
         if Some(finished) >= copies.generation {
             self.first_offset = Offset::ZERO;
         } else if let Some(parts) = Box::pin(copies.next_batches()).await {
-            // The first block then decides where the salvaged log starts, so the replay's own first offset no longer
-            // limits that.
+            // The copied blocks hold messages from before `first_offset`, so it no longer limits where the log starts.
             self.first_offset = Offset::ZERO;
             return Some(parts);
         } else if log_start < copies.first_offset {

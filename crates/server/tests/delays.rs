@@ -26,7 +26,7 @@ async fn accepted_delays(address: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mixed_batch_with_a_delay_beyond_the_retention_is_refused_only_if_its_sdk_can_split_it() {
+async fn a_batch_in_which_only_some_delays_exceed_the_retention_is_refused_only_if_its_sdk_can_resend_the_others() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     let id = nodes::watch_until(&address, |map| !map.cluster_id.is_empty()).await.cluster_id;
@@ -56,7 +56,7 @@ async fn a_mixed_batch_with_a_delay_beyond_the_retention_is_refused_only_if_its_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mixed_transaction_with_a_delay_beyond_the_retention_is_refused_only_on_request() {
+async fn a_transaction_in_which_only_some_delays_exceed_the_retention_is_refused_only_with_refuse_long_delays() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     create(&address, "jobs", 1).await;

@@ -325,7 +325,7 @@ async fn a_pull_without_a_leader_fails_instead_of_finding_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_subscriber_crash_dead_letters_a_message_only_in_a_last_attempt_that_runs_alone() {
+async fn a_subscriber_crash_in_a_last_attempt_that_follows_a_nack_gives_one_more_attempt_before_dead_lettering() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     for topic in ["orders", "dead"] {

@@ -1,5 +1,5 @@
-//! The topics that a half message names can't be deleted until it is decided. A decision reports how many of its
-//! messages haven't reached their topics yet.
+//! A half message is stored invisibly until its sender decides to publish or to discard it. The topics that it names
+//! can't be deleted until then. A decision reports how many of its messages haven't reached their topics yet.
 
 #![allow(clippy::unwrap_used)]
 

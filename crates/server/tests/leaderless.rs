@@ -22,7 +22,7 @@ pub(crate) async fn create_unreplicated(address: &str, name: &str, partitions: u
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_forwarded_stream_fails_when_all_its_partitions_lack_a_leader_and_reports_one_on_request() {
+async fn a_subscribe_stream_fails_if_all_partitions_lack_a_leader_and_with_partition_errors_reports_a_single_one() {
     let mut cluster = Cluster::start(3).await;
     let holders = create_unreplicated(&cluster.place(1).client, "orders", 2).await;
     assert_ne!(holders[0], holders[1]);

@@ -207,7 +207,7 @@ async fn each_format_is_posted_and_signed_and_attributes_cannot_set_reserved_hea
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn push_keeps_key_order_and_its_limit_and_survives_an_outage_and_a_stopped_leader() {
+async fn push_keeps_key_order_and_its_concurrency_limit_and_survives_an_endpoint_outage_and_a_stopped_leader() {
     let (mut endpoint, mut cluster) = three_nodes().await;
     let address = with_topics(&cluster, 1).await;
     let push = v1::PushConfig { max_concurrency: Some(2), ..endpoint.push("/hooks/", v1::PushFormat::Raw) };
@@ -242,8 +242,8 @@ async fn push_keeps_key_order_and_its_limit_and_survives_an_outage_and_a_stopped
         let post = endpoint.next().await;
         received.push(post.body.clone());
         post.respond(200);
-        // The sort is stable, so it keeps the order within each key. An election would repeat the requests in
-        // flight: the latest of their keys.
+        // The sort is stable, so it keeps the order within each key. After an election, the requests that were in
+        // flight are posted again. Each repeats the latest message of its key, so `dedup` removes it.
         received.sort_by_key(|data| data[0]);
         received.dedup();
     }

@@ -98,7 +98,7 @@ async fn a_cluster_that_had_level_4_keeps_hiding_push_secrets() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_of_0_2_0_does_not_remove_a_secret_that_it_cannot_see() {
+async fn the_mirror_command_of_0_2_0_does_not_remove_a_push_secret_from_the_copy_when_the_source_hides_it() {
     let (source, admin, _) = source_of_level(quorate_model::FEATURE_LEVEL).await;
     let whole = exported(&source.place(1).client, &admin, true).await;
     source.stop().await;

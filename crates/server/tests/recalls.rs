@@ -115,7 +115,7 @@ async fn a_change_of_leader_recalls_the_prefetched_deliveries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_has_ended_its_credit_does_not_get_a_returned_message_again() {
+async fn a_released_message_is_not_redelivered_to_a_subscriber_that_has_asked_for_no_more_deliveries() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     create(&address, "jobs", 1).await;

@@ -380,7 +380,7 @@ async fn the_subscription_of_a_new_saga_step_skips_old_events_but_misses_no_wait
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_action_in_a_saga_with_a_deadline_gets_one_further_attempt_from_level_5_on() {
+async fn a_failing_action_of_a_saga_with_a_deadline_gets_one_attempt_beyond_its_limit_from_feature_level_5_on() {
     for (level, attempts) in [(4, 2), (5, 3)] {
         let mut cluster = Cluster::prepare(1);
         cluster.start_node_of_level(1, level).await;
@@ -399,7 +399,7 @@ async fn an_action_in_a_saga_with_a_deadline_gets_one_further_attempt_from_level
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_extra_attempt_of_a_saga_with_a_deadline_is_not_delayed_after_a_late_claim() {
+async fn the_extra_attempt_of_a_saga_action_starts_at_once_if_the_attempt_before_it_began_after_it_was_due() {
     let mut cluster = Cluster::start(1).await;
     let shop = Shop::at(&cluster.place(1).client, "").await;
     let deadline = Duration::from_secs(3_600).try_into().ok();

@@ -70,7 +70,7 @@ async fn a_watched_job_that_a_new_filter_excludes_is_reported_as_unknown_instead
     let mut watches = Watches::open(&address).await;
     watches.add(&[(1, &jobs[0]), (2, &jobs[1])]).await;
 
-    // The end of the second watch shows that the node has read the messages with the old filter.
+    // Cancel the second job. Once its watch reports that, the node has read both messages with the old filter.
     let request = v1::CancelMessageRequest {
         message_id: jobs[1].clone(),
         subscription: "work".to_owned(),

@@ -19,7 +19,7 @@ pub(super) fn mirror(source: &Cluster) -> String {
 }
 
 #[test]
-fn a_restore_to_an_earlier_time_ignores_later_purges_and_can_skip_later_offsets() {
+fn a_restore_to_an_earlier_time_undoes_later_purges_and_with_skip_offsets_reuses_no_later_offset() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands).ok();
     run("quorate topic create older; quorate backup create b; quorate topic create orders --keyed --partitions 1

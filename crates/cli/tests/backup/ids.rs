@@ -13,7 +13,7 @@ use crate::support::{Cluster, eventually, shell, typed};
 const SKIPPED: std::ops::Range<u64> = 100_000..100_100;
 
 #[test]
-fn a_restore_skips_offsets_and_hides_them_from_readers_and_retention() {
+fn a_restore_leaves_an_offset_gap_that_neither_readers_nor_retention_count_as_messages() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     run("quorate topic create few --retention-messages 32; quorate topic create small --retention-bytes 100KB

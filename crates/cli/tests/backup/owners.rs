@@ -1,5 +1,6 @@
-//! Routes, subscriptions and schedules run with their owners' permissions. A restore or a mirror must not restart one
-//! whose owner has lost its permission, nor stop one that was running.
+//! Routes, subscriptions and schedules run with the permissions of their owner, the caller who set them up. The broker
+//! stops one whose owner has lost a permission that it needs. A restore or a mirror must not restart such a one, nor
+//! stop one that was running.
 
 use super::exact::mirror;
 use crate::disasters::messages;
@@ -34,7 +35,7 @@ fn assert_only_a_runs(run: impl Fn(&str) -> String) {
 }
 
 #[test]
-fn a_restore_keeps_a_revoked_route_stopped_or_pauses_it_in_a_cluster_without_its_owner() {
+fn a_route_whose_owner_lost_read_access_is_restored_as_stopped_or_without_access_control_as_paused() {
     let teams = revoked();
     let closed = Cluster::start(1);
     let open = Cluster::start(1);
@@ -67,7 +68,7 @@ fn a_restore_keeps_a_revoked_route_stopped_or_pauses_it_in_a_cluster_without_its
 }
 
 #[test]
-fn a_mirror_with_other_keys_stops_only_the_revoked_route() {
+fn a_promoted_mirror_with_other_api_keys_stops_only_the_route_whose_owner_lost_read_access() {
     let teams = revoked();
     let copy = Cluster::start(1);
     let key = copy.user().home().join("root.key").display().to_string();

@@ -80,7 +80,7 @@ echo x >> $(ls -S older/data/*/* | head -1)"#)
 }
 
 #[test]
-fn damaged_positions_keep_a_topic_closed_and_skipping_them_loses_no_message() {
+fn a_damaged_file_of_subscription_positions_blocks_a_restore_and_skip_damaged_redelivers_all_messages() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
     run(r#"quorate topic create orders --partitions 1; quorate subscription create billing --topic orders
@@ -111,7 +111,7 @@ for file in damaged/data/*/0*; do echo x >> "$file"; done"#)
 }
 
 #[test]
-fn a_backup_run_before_a_damaged_run_is_restored_with_until() {
+fn if_the_newest_backup_run_is_damaged_an_earlier_run_is_restored_only_with_the_option_until() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
     run("quorate topic create orders --partitions 1; quorate pub orders old").ok();

@@ -56,7 +56,7 @@ quorate read dead --from earliest --count {BILLS}; quorate subscription redrive 
 }
 
 #[test]
-fn a_message_can_be_redriven_again_if_the_backup_lacks_the_newest_state_of_its_partition() {
+fn a_dead_letter_can_be_redriven_again_after_a_restore_if_the_backup_has_its_source_partition_from_before() {
     let cluster = Cluster::start(3);
     let other = Cluster::start(1);
     let home = cluster.user().home();

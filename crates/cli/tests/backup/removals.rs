@@ -13,7 +13,7 @@ fn remove_all(cluster: &Cluster, end: u64) {
 }
 
 #[test]
-fn a_ledger_reports_removed_records_as_deleted_also_after_a_restore() {
+fn a_ledger_audit_reports_the_offsets_removed_by_delete_records_as_deleted_also_after_a_restore() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
     run("quorate ledger keygen example.com/test --file k.key; quorate topic create orders --partitions 1

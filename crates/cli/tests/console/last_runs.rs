@@ -79,7 +79,7 @@ fn a_last_run_that_its_queue_has_removed_points_to_the_retention_setting() {
 }
 
 #[test]
-fn the_last_run_of_a_task_shows_its_matching_subscription_and_queries_one_page_at_a_time() {
+fn a_scheduled_tasks_last_run_shows_only_subscriptions_whose_filter_matches_and_queries_them_page_by_page() {
     let cluster = Cluster::start(1);
     cluster.line("topic create shop.tasks --partitions 1").ok();
     for task in (10..40).map(|number| format!("job{number}")) {

@@ -87,7 +87,7 @@ fn jobs_are_listed_newest_first_across_partitions_unless_the_oldest_are_wanted()
 }
 
 #[test]
-fn a_search_by_state_stops_at_its_limit_and_is_continued() {
+fn a_search_for_messages_by_state_pauses_at_its_limit_until_the_user_continues_it() {
     let cluster = Cluster::start(1);
     cluster.line("topic create jobs --partitions 1").ok();
     cluster.line("subscription create workers --topic jobs").ok();

@@ -117,7 +117,7 @@ fn salvage_takes_each_entry_from_any_good_copy_and_keeps_the_offsets_of_groups()
 }
 
 #[test]
-fn salvage_keeps_schemas_and_the_offsets_before_a_damaged_entry_of_a_coordinator() {
+fn salvage_keeps_schemas_and_the_consumer_group_offsets_committed_before_a_damaged_log_entry() {
     let cluster = Cluster::start(1);
     let other = Cluster::start(1);
     let home = cluster.user().home();

@@ -53,7 +53,7 @@ quorate cluster health --wait; quorate pub ledger after-{node}"
 }
 
 #[test]
-fn a_waived_node_with_newer_data_is_rebuilt_and_its_copy_can_be_salvaged() {
+fn a_node_in_waived_nodes_that_returns_with_newer_data_is_rebuilt_and_that_data_can_be_salvaged() {
     let cluster = Cluster::start(3);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     let [one, two, three] = [1, 2, 3].map(|node| cluster.data_dir(node).display().to_string());

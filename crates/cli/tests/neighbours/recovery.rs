@@ -34,7 +34,7 @@ fn a_revoked_teams_snapshot_no_longer_retains_jobs_and_the_queues_owner_can_dele
 }
 
 #[test]
-fn a_revoked_teams_topic_keeps_its_schema_revisions_gets_no_later_one_and_blocks_no_deletion() {
+fn a_team_that_loses_access_to_a_schema_keeps_enforcing_its_old_revisions_and_cannot_block_its_deletion() {
     let teams = Teams::start(1);
     let put = |field: &str| {
         let file = teams.0.user().home().join("order.json");

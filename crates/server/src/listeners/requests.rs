@@ -135,7 +135,8 @@ impl RequestBounds {
             Err(_) => Err(Overload::new(REQUESTS, self.limits.requests)),
         };
         let stream = if kind == RequestKind::Call { None } else { acquire(&self.streams)? };
-        // A health watch beyond the limit of streams must not take the permit of a call.
+        // A health `Watch` that found no free permit for streams is served without any permit, so that it doesn't use
+        // one of those that are reserved for unary calls.
         let open = if kind == RequestKind::Call || stream.is_some() { acquire(&self.open)? } else { None };
         let most = self.limits.streams_per_connection;
         let request = request.extensions().get::<Connection>().map(|connection| {

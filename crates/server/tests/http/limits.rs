@@ -9,7 +9,7 @@ use super::get;
 use crate::nodes::{Cluster, channel, eventually, refusal};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_at_its_limit_of_streams_still_makes_calls() {
+async fn a_connection_at_its_limit_of_streaming_rpcs_can_still_make_unary_calls() {
     // The default limit must allow 130 streams on a connection: Google's Node client opens five for each of 26
     // subscriptions.
     for (settings, count) in [(&[][..], 130), (&["limits.streams_per_connection=3"][..], 3)] {

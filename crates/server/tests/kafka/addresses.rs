@@ -49,7 +49,7 @@ async fn a_client_is_given_the_addresses_of_the_listener_that_it_came_through() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_listeners_share_the_limit_of_connections() {
+async fn the_kafka_listener_and_the_client_listener_share_the_limit_of_connections() {
     let mut cluster = Cluster::prepare(1);
     let kafka = start(&mut cluster, 1, &["listen.kafka=127.0.0.1:0", "limits.connections=2"]).await.unwrap();
     let served = async |address: &str| {

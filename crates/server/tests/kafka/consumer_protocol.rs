@@ -267,7 +267,7 @@ async fn a_member_without_heartbeats_is_removed_after_the_configured_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stalled_group_is_reported_until_its_member_commits() {
+async fn diagnose_reports_a_consumer_group_as_stalled_until_it_has_committed_the_end_of_the_log() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     create(&address, "orders", 1).await;

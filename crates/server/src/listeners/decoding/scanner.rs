@@ -15,13 +15,15 @@ const HEADER_BYTES: u32 = 5;
 pub(super) struct Scanner {
     input: usize,
     state: State,
-    /// The open messages, outermost first: the index of the type, and the position of the end.
+    /// The nested Protobuf messages that have begun but not ended, outermost first. Each has the index of its message
+    /// type, and the value of `position` at which it ends.
     open: Vec<(usize, u64)>,
     /// The number of bytes scanned.
     position: u64,
     /// The varint or header that is being read: its value so far, and how many of its bytes have arrived.
     number: (u64, u32),
-    /// The estimates for the complete messages, and for the one that is arriving.
+    /// The estimated decoded bytes of all gRPC messages that have arrived completely. `partial` is the estimate for the
+    /// message that is still arriving.
     complete: usize,
     partial: usize,
 }

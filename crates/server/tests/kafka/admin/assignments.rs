@@ -25,7 +25,7 @@ async fn placement(client: &mut Kafka, name: &str) -> Vec<(i32, Vec<i32>)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_operators_replica_assignment_is_obeyed_and_another_callers_sets_only_the_counts() {
+async fn an_admins_replica_assignment_is_obeyed_and_a_topic_owners_sets_only_the_partition_and_replica_counts() {
     let cluster = Cluster::start(3).await;
     let address = cluster.place(1).client;
     let admin_key = close(&address).await;

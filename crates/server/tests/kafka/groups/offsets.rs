@@ -157,7 +157,8 @@ async fn one_team_cannot_use_up_a_coordinators_memory_with_committed_offsets() {
     let commit = Member::outsider("a.billing").commit(&[("a.orders", 0, 1)]);
     assert_eq!(codes(&mut clients[0], 8, &commit).await, [ErrorCode::NONE]);
 
-    // A native seek beyond the caller's part of that memory gives a notice, but isn't refused.
+    // Setting offsets through the native API isn't refused when the caller exceeds its part of the coordinator's memory
+    // for offsets. It only causes a notice.
     let groups = v1::consumer_group_service_client::ConsumerGroupServiceClient::new(nodes::channel(&address).await);
     let seek = async |secret: &str, name: String, topic: &str| {
         let position = nodes::position(v1::position::Position::Offset(0));

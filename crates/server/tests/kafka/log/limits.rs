@@ -5,7 +5,7 @@ use quorate_model::batch::kafka::Compression;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn compressed_sizes_and_timestamps_are_limited_only_where_the_topic_opts_in() {
+async fn only_with_record_limits_kafka_does_a_topic_limit_timestamps_and_measure_batches_by_their_compressed_size() {
     let (cluster, _, mut client) = one_node(1).await;
     let large = batch(&[&"x".repeat(2_000_000)]);
     let compressed = KafkaBatch { compression: Compression::Zstd, ..large.clone() };

@@ -126,7 +126,7 @@ async fn deleted_records_are_gone_for_all_readers_and_leave_the_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn removed_messages_with_a_priority_or_a_delay_are_counted_and_not_delivered() {
+async fn messages_with_a_priority_or_a_delay_that_delete_records_removes_count_as_lost_and_are_not_delivered() {
     let (cluster, address, mut client) = one_node(1).await;
     subscribe(&address, "billing", "orders").await;
     let deliver_at = Some(prost_types::Timestamp::from(std::time::SystemTime::now()));

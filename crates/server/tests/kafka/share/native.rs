@@ -103,7 +103,7 @@ async fn a_recent_native_pull_blocks_deleting_a_share_group_but_a_former_members
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_describes_the_settings_of_the_subscription_that_it_has_linked() {
+async fn a_share_group_that_uses_an_existing_subscription_reports_its_ack_deadline_and_attempts_as_group_settings() {
     let (cluster, address, mut client) = one_node(&[TOPIC]).await;
     create_native_subscription(&address).await;
     assert_eq!(own_settings(&mut client).await, [""; 0]);

@@ -83,7 +83,7 @@ async fn a_record_that_kills_its_consumer_is_dead_lettered_without_the_other_rec
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_renewed_record_stays_with_its_member_while_another_expires() {
+async fn a_record_whose_lock_is_renewed_stays_with_its_member_while_the_lock_of_another_record_expires() {
     let (cluster, address, mut client) = one_node(&[TOPIC]).await;
     let mut member = Member::join(&cluster, GROUP, "a").await;
     let mut other = Member::join(&cluster, GROUP, "b").await;

@@ -10,7 +10,7 @@ use crate::kafka::{Kafka, connect, connect_with_key, leader, one_node};
 use crate::nodes::{Cluster, create, eventually, grow, publish};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_takes_its_epochs_in_order_and_keeps_its_records_when_it_is_opened_again() {
+async fn a_share_session_refuses_a_skipped_epoch_and_keeps_its_acquired_records_when_reopened_on_a_new_connection() {
     let (cluster, address, client) = one_node(&[TOPIC]).await;
     let mut member = Member::join(&cluster, GROUP, "a").await;
     member.epoch = 1;
@@ -35,7 +35,7 @@ async fn a_session_takes_its_epochs_in_order_and_keeps_its_records_when_it_is_op
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_assignment_is_sent_until_the_member_has_its_epoch() {
+async fn share_group_heartbeats_repeat_a_new_assignment_until_the_member_sends_the_new_member_epoch() {
     let (cluster, address, _) = one_node(&[TOPIC]).await;
     Member::join(&cluster, GROUP, "a").await;
     let beat = async |epoch| {

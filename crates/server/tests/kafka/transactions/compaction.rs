@@ -1,4 +1,5 @@
-//! Rewrites of a log with transactions, as released backup and mirror commands see them.
+//! Compaction and erasure of a log with Kafka transactions, and what the backup and mirror commands of earlier releases
+//! read from such a log.
 
 use quorate_model::RecordBatch;
 use quorate_proto::v1;
@@ -28,7 +29,7 @@ async fn exported(address: &str) -> Result<Vec<u64>, String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_aborted_record_replaces_no_value_and_old_exports_get_a_placeholder() {
+async fn an_aborted_record_replaces_no_value_and_old_backups_get_a_placeholder() {
     let (cluster, address, mut client) = one_node(&["orders"]).await;
     let mut writer = Writer::start(&mut client, "app", 60_000, true).await;
     for (value, commits) in [("a=1", true), ("b=1", true), ("a=2", false), ("b=2", true)] {
@@ -48,7 +49,8 @@ async fn an_aborted_record_replaces_no_value_and_old_exports_get_a_placeholder()
         .await;
     };
 
-    // An erasure only drops the aborted record. A released command gets a placeholder for it.
+    // The erasure removes only the aborted record, at offset 2. The backup command of an earlier release gets a
+    // placeholder record at that offset.
     nodes::clusters(&address).await.erase_cluster(v1::EraseClusterRequest::default()).await.unwrap();
     let group = cluster.nodes[&1].groups().get(quorate_model::GroupId::new(1)).unwrap();
     eventually("the log is rewritten", async || (group.generation() > 0).then_some(())).await;

@@ -50,7 +50,7 @@ pub(super) const ROWS: &[Row] = &[
         test(
             5,
             "server",
-            "kafka::transactions::compaction::an_aborted_record_replaces_no_value_and_old_exports_get_a_placeholder",
+            "kafka::transactions::compaction::an_aborted_record_replaces_no_value_and_old_backups_get_a_placeholder",
         ),
         "the compaction is wrong",
         60,
@@ -110,7 +110,7 @@ pub(super) const ROWS: &[Row] = &[
     ),
     row(
         "outrun-cut-accepted",
-        test(6, "cli", "queue_copies::a_backup_takes_newer_positions_if_a_queue_has_removed_jobs_that_it_had_not_read"),
+        test(6, "cli", "queue_copies::jobs_that_a_queue_removes_during_a_backup_are_restored_as_acknowledged"),
         "neither handled nor waiting",
         120,
     ),
@@ -125,7 +125,7 @@ pub(super) const ROWS: &[Row] = &[
         test(
             6,
             "cli",
-            "replaced_copies::a_mirror_has_the_values_of_its_source_whichever_side_compacted_before_a_deletion",
+            "replaced_copies::a_mirror_matches_its_source_after_a_message_deletion_whichever_cluster_had_compacted",
         ),
         "the mirror has other values",
         120,
