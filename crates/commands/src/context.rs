@@ -22,8 +22,8 @@ pub(crate) struct Contexts {
     pub(crate) current: Option<String>,
     #[serde(default)]
     pub(crate) contexts: BTreeMap<String, Context>,
-    /// The TLS settings of each context, by its name. They are stored in a separate file, because the release at commit
-    /// 46d3ce5 rejects unknown fields in the file of contexts.
+    /// The TLS settings of each context, by its name. They are stored in a separate file, because the first release
+    /// (0.1.0, commit 46d3ce5) rejects unknown fields in the file of contexts.
     #[serde(skip)]
     pub(crate) tls: BTreeMap<String, Tls>,
     /// The path of each context's API key, by the context's name. These are stored in a separate file for the same

@@ -41,7 +41,7 @@ fn list_items_are_limited_over_the_whole_request() {
 }
 
 #[test]
-fn errors_and_field_masks_do_not_grow_with_the_body() {
+fn an_error_about_a_long_name_stays_short_and_an_overlong_field_mask_is_refused() {
     let long = "a,".repeat(50_000);
     for body in [json!({ &long: 1 }), json!({"messages": [{"attributes": { &long: [&long] }}]})] {
         assert!(post("/v1/topics/t:publish", &body.to_string()).unwrap_err().len() < 2_000);

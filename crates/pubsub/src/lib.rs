@@ -30,7 +30,8 @@ mod generated {
 pub use generated::google::iam;
 /// Package `google.pubsub.v1`.
 pub use generated::google::pubsub::v1 as google;
-/// Documents of the catalog, package `quorate.catalog.v1`.
+/// The Protobuf types in which the cluster's metadata stores Pub/Sub's resources and settings: package
+/// `quorate.catalog.v1`.
 pub use quorate_proto::catalog as stored;
 
 /// The descriptors of the services and their messages, encoded as a `FileDescriptorSet`.

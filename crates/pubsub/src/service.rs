@@ -1,5 +1,6 @@
-//! Google's Pub/Sub API on Quorate's own topics and subscriptions. Settings that only Google has are documents of the
-//! catalog. `docs/clients/google-pubsub.md` maps the concepts; [`calls`] lists every RPC with its permissions.
+//! Google's Pub/Sub API on Quorate's own topics and subscriptions. Settings that only Google has are stored beside them
+//! in the cluster's metadata, as entries (*documents*) of its catalog. `docs/clients/google-pubsub.md` maps the
+//! concepts; [`calls`] lists every RPC with its permissions.
 
 mod calls;
 mod decoding;

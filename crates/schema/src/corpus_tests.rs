@@ -112,14 +112,15 @@ fn a_definition_may_import_a_file_of_any_name() {
         assert!(validator.needs_level_6());
     }
 
-    // Nodes of level 5 compile these two, so they must not wait for an upgrade.
+    // Nodes of feature level 5 can compile the next two definitions, so these must be usable before the cluster is
+    // upgraded to level 6.
     let whole = descriptor_set(&[item, ("order.proto", &order("schema.proto"))]);
     assert!(!protobuf("", &whole, "").unwrap().needs_level_6());
     assert!(!protobuf("message Order {}", &imports, "").unwrap().needs_level_6());
 }
 
 #[test]
-fn a_registry_header_must_name_the_checked_message() {
+fn the_indexes_in_a_schema_registry_header_must_name_the_protobuf_message_type_that_is_enforced() {
     let imports = descriptor_set(&[("shop/v1/customer.proto", CUSTOMER)]);
     let headers: [&[u8]; 4] = [b"\0", b"\x02\0", b"\x02\x02", b"\x04\x02\0"];
     let accepted = |name| {

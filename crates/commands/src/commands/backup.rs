@@ -288,8 +288,8 @@ pub fn report_left_out(kinds: &[&str]) {
     notice!("not copied: {}", kinds.join("; "));
 }
 
-/// Prints a warning for each missing blob that the original cluster had lost too. Returns lines about the other missing
-/// blobs, which make the result partial.
+/// Prints a warning for each blob that is missing from the backup because the backed-up cluster itself had already lost
+/// it. Returns lines about the other missing blobs, which make the result partial.
 pub(super) fn report_lost_blobs(missing: &[MissingBlob]) -> Vec<String> {
     let described = |was_lost: bool| {
         let mut blobs = missing.iter().filter(|it| it.was_lost == was_lost);

@@ -101,8 +101,8 @@ impl Roll {
             }
 
             if before.is_none() {
-                // A node of the release at commit 46d3ce5 doesn't report its start time, so it must be seen down and
-                // then up.
+                // A node of the first release (0.1.0, commit 46d3ce5) doesn't report its start time, so it must be seen
+                // down and then up.
                 match nodes.iter().find(|it| it.node_id == node) {
                     Some(found) if !found.answers => was_down = true,
                     Some(_) if was_down => return Ok(()),
@@ -140,8 +140,8 @@ impl Roll {
         Ok(())
     }
 
-    /// Returns the start time of a node's process, or `None` for the release at commit 46d3ce5, which doesn't report
-    /// it.
+    /// Returns the start time of a node's process, or `None` for a node of the first release (0.1.0, commit 46d3ce5),
+    /// which doesn't report it.
     async fn process_start(&self, client: &Client, node: NodeId) -> Result<Option<SystemTime>, Failure> {
         if let Some(started) = client.cluster().process_starts().await?.get(&node) {
             return Ok(Some(*started));

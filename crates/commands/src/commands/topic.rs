@@ -179,7 +179,8 @@ impl Create {
             notice!("warning: the topic has the partitioner {}, which can't change", topic.partitioner());
         }
 
-        // A creation's options leave out `--compact=false`, because that is the default.
+        // The options for creating a topic omit `--compact=false`, because that is the default. It is added here, so
+        // that the user is warned if the existing topic is compacted.
         let asked =
             if self.settings.compact == Some(false) { topics.clone().with_compaction(None) } else { topics.clone() };
         for warning in asked.kind_warnings(&topics.describe(&self.name).await?) {

@@ -207,8 +207,8 @@ impl Submission<'_> {
             return Err(Failure::invalid(ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message));
         }
 
-        // A later batch must not overtake its producer's first batch. It is refused for that only after the other
-        // checks.
+        // A batch must not be appended before its producer's batch with sequence number 0. If it would be, it is
+        // refused only after the checks below, so that an invalid batch gets its own error.
         let mut may_follow = true;
         if let Some(header) = &entry.header
             && let Some(producer) = header.producer

@@ -181,8 +181,8 @@ impl Subscriber {
             } else {
                 (Reason::InvalidArgument, EXPIRED)
             };
-            // Clients disagree on what an ack id means that the error doesn't list. So the ids that succeeded are
-            // listed as transient failures too; retrying them is harmless.
+            // If the error omits an ack id, some of Google's clients take that id as acknowledged, and others as
+            // failed. So the ids that succeeded are listed too, as transient failures; retrying them is harmless.
             let code = |verdict| {
                 if verdict == Verdict::Invalid { "PERMANENT_FAILURE_INVALID_ACK_ID" } else { "TRANSIENT_FAILURE" }
             };

@@ -1,4 +1,6 @@
-//! The catalog's documents under Google's names.
+//! Looks up and changes documents of the catalog, and reports errors with Google's resource names. The catalog is the
+//! part of the cluster's metadata that stores schemas, snapshots, and the settings that only Pub/Sub has. A document is
+//! the encoded entry for one such resource.
 
 use std::sync::Arc;
 

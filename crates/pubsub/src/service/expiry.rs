@@ -16,7 +16,7 @@ use crate::stored::{Snapshot, SubscriptionSettings};
 
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// For how many periods a node must have led the metadata group before it deletes anything, so that subscribers can
+/// A node deletes nothing until it has led the metadata group for this many times [`PERIOD`], so that subscribers can
 /// reconnect after an outage.
 const GRACE_PERIODS: u32 = 10;
 
@@ -42,8 +42,8 @@ async fn expire(session: &Session, periods_led: &mut u32) -> Result<(), ApiError
     if *periods_led < GRACE_PERIODS {
         return result;
     }
-    // If a subscription's use was recorded after `map` was read, its document has a new version, and the deletion is
-    // refused.
+    // Recording a subscription's use gives its stored Pub/Sub settings a new version. If that has happened since `map`
+    // was read, the deletion names an old version, and is refused.
     for command in expired(&map, now_ms) {
         let kind = command.kind;
         let name = command.name.clone();

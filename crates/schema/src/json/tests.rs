@@ -135,7 +135,7 @@ fn mutated_definitions_and_messages_never_panic() {
 }
 
 #[test]
-fn the_export_of_a_registry_is_not_taken_for_a_schema() {
+fn a_schema_registrys_json_wrapper_around_a_schema_is_not_accepted_as_a_json_schema() {
     assert!(compile(&json!({"subject": "orders", "schema": "{}"})).unwrap().violation().is_some());
     assert_eq!(compile(&json!({"title": "any JSON"})).unwrap().violation(), None);
 }

@@ -1,4 +1,4 @@
-//! Links a definition with the files that it imports, and finds the message that is checked.
+//! Links a definition with the files that it imports, and finds the message type against which data is validated.
 //!
 //! Services and most options don't affect messages, so they are removed first. An import that only they use isn't
 //! needed.

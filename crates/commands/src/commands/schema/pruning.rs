@@ -1,5 +1,6 @@
-//! Prunes a descriptor set that is too large for the cluster to the parts that its checked message needs. A set that
-//! fits stays whole, so that putting it again matches the revision that an earlier version has stored.
+//! Shrinks a Protobuf descriptor set that exceeds the cluster's size limit. A schema validates a topic's messages
+//! against one message type of the set, the *checked message*, and only the files and types which that type needs are
+//! kept. A set that fits stays whole, so that putting it again matches the revision that an earlier version has stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +18,8 @@ struct CheckedMessage {
     full_name: String,
 }
 
-/// Prunes `set` if it is too large, and then returns a note for the user. An empty `message` is the first one of the
-/// last file.
+/// Prunes `set` if it is too large, and then returns a note for the user. `message` is the name of the message type to
+/// validate against. If it is empty, the first message type of the set's last file is meant.
 pub(super) fn prune(set: &mut FileDescriptorSet, message: &str) -> Option<String> {
     let bytes = set.encoded_len();
     if bytes <= DEFINITION_BYTES_MAX {
@@ -44,8 +45,9 @@ pub(super) fn prune(set: &mut FileDescriptorSet, message: &str) -> Option<String
     ))
 }
 
-/// Finds the checked message as a node does. For an unknown name it takes the last file, which lets the cluster answer
-/// with that file's messages.
+/// Finds the message type named `message` in `files`, by the same rules as the broker. If no file declares that name,
+/// returns the first message type of the last file. The set is then still pruned to fit, so the broker's error lists
+/// the message types of that file instead of complaining about the size.
 fn checked_message(files: &[FileDescriptorProto], message: &str) -> Option<CheckedMessage> {
     let name = message.trim_start_matches('.');
     let checked = |file: &FileDescriptorProto, message: &DescriptorProto| CheckedMessage {

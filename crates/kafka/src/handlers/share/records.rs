@@ -126,8 +126,8 @@ pub(crate) async fn share_acknowledge(call: &Call, request: ShareAcknowledgeRequ
     let epoch = request.share_session_epoch;
 
     let entered = match call.session.continue_share_session(&group, &member, epoch).await {
-        // A missing session with the opening epoch is a wrong epoch here, because only ShareFetch can open a share
-        // session.
+        // The client has sent the epoch that opens a share session, but only ShareFetch can open one. So
+        // ShareAcknowledge reports a wrong epoch instead of a missing session.
         Err(ShareError::SessionNotFound) if epoch == OPEN_EPOCH => {
             Err(ShareError::WrongEpoch { expected: 1, given: epoch })
         }
