@@ -24,6 +24,11 @@ const REST_TIME_MAX: Duration = Duration::from_secs(90);
 impl Run {
     pub(super) async fn close(&mut self) -> Result<(), Mismatch> {
         self.apply(Step::Audit {}).await?;
+        // The lease of an abandoned post would last an hour, which is too long to simulate. A crash ends all leases.
+        if self.model.has_abandoned_posts() {
+            self.apply(Step::Kill {}).await?;
+        }
+
         // The model leaves out a change of the mode while consumers hold messages.
         for name in Vec::from_iter(self.model.subscriptions.keys().copied()) {
             self.apply(Step::Settle { name, action: Action::Ack, only: None }).await?;

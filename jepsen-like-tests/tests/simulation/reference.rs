@@ -53,19 +53,19 @@ fn a_saved_sequence_meets_its_known_fault_or_else_passes() {
 
 #[test]
 fn an_unlisted_mismatch_fails_and_is_shrunk_to_the_steps_that_cause_it() {
-    // A bug of the product would be mended one day. A list that lacks a fault has the same effect on the harness.
+    // A bug of the product would be mended one day. The model doesn't know the limit of 1,000 partitions, which no
+    // generated step reaches, and that has the same effect on the harness.
     let directory = tempfile::tempdir().unwrap();
     let list = directory.path().join("known.toml");
     let file = directory.path().join("sequence.txt");
-    let needed = read(&sequences().join("saved/growth-passes-partition-limit.txt"));
-    let needed = Vec::from_iter(needed.lines().filter(|line| !line.starts_with('#')));
+    let needed = ["cluster nodes=1", "create-topic topic=t-1", "update-topic topic=t-1 partitions=1001"];
     let padded = needed.iter().map(|line| format!("{line}\npurge topic=t-3\naudit\n"));
     std::fs::write(&list, "").unwrap();
     std::fs::write(&file, String::from_iter(padded)).unwrap();
     let replay = ["--replay", file.to_str().unwrap(), "--known-faults", list.to_str().unwrap()];
 
     let (has_passed, trace) = harness(&replay);
-    assert!(!has_passed && trace.contains("mismatch: update-topic gets success instead of"), "{trace}");
+    assert!(!has_passed && trace.contains("mismatch: update-topic gets TOO_MANY_PARTITIONS"), "{trace}");
 
     let (_, shrunk) = harness(&[&replay[..], &["--shrink"]].concat());
     assert_eq!(Vec::from_iter(shrunk.lines().skip(1)), needed);

@@ -39,6 +39,12 @@ impl Model {
         Ok(Answer::Done)
     }
 
+    /// Whether a push subscription still holds the lease of a request that a restart has abandoned.
+    pub(crate) fn has_abandoned_posts(&self) -> bool {
+        let mut entries = self.subscriptions.values().flat_map(|subscription| subscription.entries.values());
+        entries.any(|entry| entry.state == State::Held && entry.is_post_abandoned)
+    }
+
     /// Leases outlast a transfer.
     pub(super) fn transfer_leaders(&self, topic: TopicName) -> Outcome {
         unspecified_if(self.setup.nodes == 1 || !self.topics.contains_key(&topic))?;
