@@ -84,8 +84,10 @@ class Fault:
         aio._cluster.stream = self._stream
 
     @asynccontextmanager
-    async def _stream(self, request: Any, response_type: Any, backoff: Any, prefer: Any = None) -> AsyncIterator[Any]:
-        async with self._open(request, response_type, backoff, prefer) as call:
+    async def _stream(
+        self, request: Any, response_type: Any, backoff: Any, prefer: Any = None, *, is_repeatable: bool = True
+    ) -> AsyncIterator[Any]:
+        async with self._open(request, response_type, backoff, prefer, is_repeatable=is_repeatable) as call:
             if isinstance(request, v1.ReadRequest) and prefer == self._address:
                 read = call.read
                 call.read = lambda: self._read(request, read)
