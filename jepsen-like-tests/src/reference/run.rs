@@ -418,10 +418,21 @@ impl Run {
     fn adopt_posts(&mut self) -> Result<(), Mismatch> {
         self.new_posts.extend(self.driver.take_posts(&self.model));
         while let Some((name, delivery)) = self.new_posts.front() {
-            self.model.adopt_delivery(*name, delivery)?;
+            if !self.may_be_posted_between_trims(*name, delivery.place) {
+                self.model.adopt_delivery(*name, delivery)?;
+            }
             self.new_posts.pop_front();
         }
         Ok(())
+    }
+
+    /// After a jump of the clock, retention can remove a key's messages in two trims. The first trim frees the key, so
+    /// the next message is rightly posted, and the second trim removes that message before the model has seen the post.
+    fn may_be_posted_between_trims(&self, name: Name, place: Place) -> bool {
+        let follows_jump = self.events.of(None).last().is_some_and(|step| step.starts_with("advance"));
+        let ordered = self.model.subscriptions.get(&name).filter(|subscription| subscription.is_ordered);
+        let topic = ordered.and_then(|subscription| self.model.topics.get(&subscription.topic));
+        follows_jump && topic.is_some_and(|topic| !topic.messages.contains_key(&place))
     }
 
     /// Makes the leader reach all due messages of a subscription. A release costs no attempt.
