@@ -76,8 +76,12 @@ fn compare_sums(
     it.count("the dead-lettered total", totals.dead_lettered, sum(|it| it.dead_lettered_total));
     it.count("the cancelled total", totals.cancelled, sum(|it| it.cancelled_total));
     it.count("the expired total", totals.expired, sum(|it| it.expired_total));
-    it.count("the failed total", totals.failed, sum(|it| it.failed_total));
-    it.within("the lost total", totals.lost, totals.lost + subscription.removed_unwanted, sum(|it| it.lost_total));
+
+    // A message that was removed before its filter could fail must count as lost instead.
+    let failed: u64 = sum(|it| it.failed_total);
+    let least_lost = totals.lost + totals.failed.saturating_sub(failed).min(totals.failed_or_lost);
+    it.within("the failed total", totals.failed - totals.failed_or_lost, totals.failed, failed);
+    it.within("the lost total", least_lost, totals.lost + subscription.removed_unwanted, sum(|it| it.lost_total));
 }
 
 fn compare_partition(

@@ -190,7 +190,12 @@ impl Model {
             StateKind::Retries => self.topics.values_mut().for_each(|topic| topic.deduplicates_until_ms = None),
             StateKind::AuditLog => self.has_been_closed = false,
             StateKind::Nodes => self.setup.nodes = 1,
-            StateKind::Statistics => self.subscriptions.values_mut().for_each(|it| it.totals.failed = 0),
+            StateKind::Statistics => {
+                for subscription in self.subscriptions.values_mut() {
+                    subscription.totals.failed = 0;
+                    subscription.totals.failed_or_lost = 0;
+                }
+            }
             // A copy without these would show as a mismatch of logs or of stopped subscriptions.
             StateKind::Deletions | StateKind::Gaps | StateKind::Owners => {}
             // The model has no such state.

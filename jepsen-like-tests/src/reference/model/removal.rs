@@ -298,7 +298,8 @@ impl Model {
     }
 
     /// A subscription that has had a consumer may read ahead by itself. If its filter fails for a message, the removal
-    /// of that message can be the first sign. The failed total then shows whether the broker has counted it.
+    /// of that message can be the first sign. The failed total then shows whether the broker has counted it. A limit
+    /// of retention also removes owed messages, so a message beyond it may be unread, and then counts as lost.
     fn adopt_filter_failures(&mut self, name: TopicName, places: &[Place]) {
         let mut failed = Vec::new();
         for subscription in self.subscriptions_of(name).filter(|it| it.has_had_consumer && self.is_running(it)) {
@@ -306,12 +307,15 @@ impl Model {
                 let Some((entry, content)) = self.entry_at(subscription, place) else { continue };
                 let fails = subscription.takes(entry, content).is_none() && subscription.route.is_none();
                 if entry.state == State::Open && content.is_due(self.now_ms) && fails {
-                    failed.push((subscription.name, place));
+                    let may_be_unread = self.keeper(name, place, &self.topics[&name].messages[&place]).is_none();
+                    failed.push((subscription.name, place, may_be_unread));
                 }
             }
         }
-        for (subscription, place) in failed {
-            self.subscriptions.entry(subscription).and_modify(|it| it.skip(place, Skip::Failed));
+        for (subscription, place, may_be_unread) in failed {
+            let Some(subscription) = self.subscriptions.get_mut(&subscription) else { continue };
+            subscription.skip(place, Skip::Failed);
+            subscription.totals.failed_or_lost += u64::from(may_be_unread);
         }
     }
 

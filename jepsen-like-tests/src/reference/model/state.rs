@@ -282,6 +282,8 @@ pub(crate) struct Totals {
     pub(crate) dead_lettered: u64,
     /// The messages that were skipped because the filter or the route failed.
     pub(crate) failed: u64,
+    /// The part of `failed` that retention may have removed unread. The broker counts each as failed or as lost.
+    pub(crate) failed_or_lost: u64,
     pub(crate) cancelled: u64,
     pub(crate) expired: u64,
     pub(crate) lost: u64,
