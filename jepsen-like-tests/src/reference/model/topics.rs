@@ -104,6 +104,10 @@ impl Model {
         unspecified_if(!topic.incoming.is_empty() && (settings.is_compacted || settings.is_tiered))?;
         // A schedule would stall in a topic that refuses its message.
         unspecified_if(settings.is_compacted && self.schedules.values().any(|it| it.topic == name))?;
+        // If the growth exceeds a limit and the update is invalid too, the broker may give either reason.
+        let wanted = partitions.saturating_sub(topic.partition_count());
+        let is_invalid = settings.check().is_err() || settings.is_keyed;
+        unspecified_if(wanted > 0 && is_invalid && self.check_room_for_partitions(wanted).is_err())?;
         settings.check()?;
         // Partitions can be added but not removed, and a keyed topic keeps their number.
         refuse_if(partitions < topic.partition_count(), "INVALID_ARGUMENT")?;
