@@ -82,6 +82,12 @@ impl Run {
             {
                 sleep(DELETION_TIME).await;
             }
+            // The model counts on a queue's record of its jobs, which the cleanup begins within a second.
+            Step::UpdateTopic { topic, change }
+                if is_queue && change.queue == Some(false) && !self.model.topics[&topic].messages.is_empty() =>
+            {
+                sleep(NOTICE_TIME).await;
+            }
             // A queue notices that it is full within a second.
             _ if self.model.clone().apply(step) == Err(Rejection::Refused("QUEUE_FULL")) => sleep(NOTICE_TIME).await,
             _ => return Ok(()),
