@@ -39,8 +39,8 @@ const END_POLL: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct Replacements(BTreeMap<GroupId, Option<AbortOnDropHandle<Result<()>>>>);
 
-/// What this process last wrote to each partition of the target: the positions, and the source's count of *freeing
-/// rounds*, the rewrites that have removed deleted messages from its log.
+/// The positions that this process last wrote to each partition of the target, and the source's count of *freeing
+/// rounds* that it last wrote. A freeing round is a rewrite that has removed deleted messages from the source's log.
 pub(super) struct LastWritten<'a> {
     pub(super) positions: &'a BTreeMap<GroupId, Bytes>,
     pub(super) freeing_rounds: &'a BTreeMap<GroupId, u64>,

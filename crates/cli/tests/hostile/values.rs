@@ -22,7 +22,7 @@ impl Values {
         Self { seed, random: fastrand::Rng::with_seed(seed), seen: HashMap::new(), hostile_one_in: 0 }
     }
 
-    /// Seeds the random numbers anew for one method and round. A response may come too late for `learn` to remember its
+    /// Seeds the random numbers for one method and round. A response may come too late for `learn` to remember its
     /// ids. With one sequence for the whole run, that would change the requests of all later methods.
     pub(super) fn begin(&mut self, round: u64, method: &str) {
         let mix = |hash: u64, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());

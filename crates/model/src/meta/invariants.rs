@@ -39,7 +39,8 @@ impl MetaMachine {
             + self.parts.schedules.len()
     }
 
-    /// A restarted replica builds all indexes and totals anew. If the running ones differed, so would its decisions.
+    /// A restarted replica rebuilds all indexes and totals from the resources. If a running replica had other values,
+    /// the two replicas would decide differently.
     fn check_recounts(&self) -> Result<(), Violation> {
         require("the indexes and totals of topics equal a recount", self.topics.equals_recount())?;
         require(

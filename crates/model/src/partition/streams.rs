@@ -140,7 +140,7 @@ impl Streams {
     }
 
     /// Indexes the messages of an imported block, whose offsets aren't consecutive. `recent` has one key for each
-    /// offset, so it starts anew.
+    /// offset and can't hold a gap, so `recent` is cleared.
     pub(super) fn append_sparse(&mut self, rows: Vec<(StreamKey, StreamRow)>) -> StreamRows {
         self.recent.clear();
         StreamRows { period: self.period, rows }

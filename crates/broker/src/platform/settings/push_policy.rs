@@ -66,8 +66,8 @@ impl PushPolicy {
         if self.urls.iter().any(|prefix| prefix.matches(&url)) { Ok(url) } else { Err(UrlRefusal::NotListed) }
     }
 
-    /// Whether a node may connect to an address to which the host name of an allowed URL resolves. Whoever owns the
-    /// name chooses that address, so one that isn't public must be in `networks`. `localhost` may resolve to loopback.
+    /// Whether a node may connect to an address to which the host name of an allowed URL resolves. The name's owner
+    /// chooses the address, so an address that isn't public must be in `networks`. `localhost` may resolve to loopback.
     #[must_use]
     pub fn allows_address(&self, host: &str, address: IpAddr) -> bool {
         let address = address.to_canonical();

@@ -58,8 +58,8 @@ pub struct Cleanup {
     pub is_queue: bool,
     /// Whether compaction has been started. Earlier releases promised that `cleanup.policy=compact` removes nothing.
     pub compacts: bool,
-    /// What happens to the jobs that no subscription takes. It is stored in a part of its own, because the encoding of
-    /// this struct is released and can't get a field.
+    /// The policy for jobs that no subscription takes. The policy is stored in a part of its own, because the encoding
+    /// of this struct is released and can't get a field.
     #[serde(skip)]
     pub unhandled: Unhandled,
 }

@@ -54,7 +54,7 @@ pub(super) struct Arriving {
     message: MessageBoundaries,
     /// The bytes that this body has added to `receiving`.
     counted: usize,
-    /// The same bytes, counted against the caller's own limit.
+    /// Charges the bytes of `counted` to the caller's own limit too.
     claim: Claim,
     /// When the incomplete message began to arrive.
     begun: Option<Instant>,
