@@ -205,6 +205,9 @@ pub const ENDS_LEVEL: u32 = 6;
 /// would take each repetition for a new loss.
 pub const REPEATED_LOSSES_LEVEL: u32 = 6;
 
+/// From this feature level on, a topic can get more partitions while the cluster is at its limit of topics.
+pub const GROWTH_AT_TOPIC_LIMIT_LEVEL: u32 = 6;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {

@@ -21,6 +21,7 @@ use super::requests::{Request, RequestKind};
 use super::topic_options::TopicOptions;
 use super::{MetaMachine, MetaRejected, MetaReply, NewTopic, Retention, TopicChange, TopicState, labels};
 use crate::ids::TopicId;
+use crate::level::GROWTH_AT_TOPIC_LIMIT_LEVEL;
 use crate::limits::{MESSAGE_BYTES_CAP, PARTITIONS_MAX, REPLICATION_FACTOR_DEFAULT, REPLICATION_FACTOR_MAX};
 use crate::meta::caller_limits::SharedLimit;
 use crate::names::TopicName;
@@ -81,7 +82,8 @@ impl MetaMachine {
         cleanup.check(change, &kafka, new.retention)?;
         let replication_factor = self.replication_factor(new.replication_factor)?;
         if new.name.counts_against_limits() {
-            self.check_capacity(new.partitions)?;
+            self.check_room_for_topic()?;
+            self.check_room_for_partitions(new.partitions)?;
         }
 
         let id = if let Some(id) = id { self.reserve_topic_id(id) } else { self.allocate_topic() };
@@ -209,7 +211,11 @@ impl MetaMachine {
             let why = format!("a topic with the partitioner {partitioner} keeps the {present} it was created with");
             return Err(MetaRejected::Setting { field: "partitions".to_owned(), why });
         }
-        self.check_capacity(more)?;
+        // Older versions refuse new partitions at the limit of topics, and all replicas must decide alike.
+        if self.nodes.level < GROWTH_AT_TOPIC_LIMIT_LEVEL {
+            self.check_room_for_topic()?;
+        }
+        self.check_room_for_partitions(more)?;
         self.replication_factor(Some(topic.replication_factor))?;
 
         topic.partitions.extend(self.place(topic.id, present..asked, topic.replication_factor));
@@ -281,14 +287,16 @@ impl MetaMachine {
         Ok(factor)
     }
 
-    /// Checks that the cluster is below its limit on topics, and has room for this many more partitions.
-    pub(super) fn check_capacity(&self, partitions: u32) -> Result<(), MetaRejected> {
-        let counts = self.topics.counts();
+    fn check_room_for_topic(&self) -> Result<(), MetaRejected> {
         let limit = self.total(SharedLimit::Topics);
-        if counts.topics >= limit {
+        if self.topics.counts().topics >= limit {
             return Err(MetaRejected::TooManyTopics { limit });
         }
-        let existing = counts.partitions;
+        Ok(())
+    }
+
+    fn check_room_for_partitions(&self, partitions: u32) -> Result<(), MetaRejected> {
+        let existing = self.topics.counts().partitions;
         if existing + u64::from(partitions) > self.total(SharedLimit::Partitions) {
             return Err(MetaRejected::ClusterPartitionsFull { existing, asked: partitions });
         }
@@ -324,4 +332,71 @@ fn more_partitions(present: u32, asked: u32) -> Result<u32, MetaRejected> {
         return Err(MetaRejected::TooManyPartitions { asked });
     }
     asked.checked_sub(present).ok_or(MetaRejected::FewerPartitions { asked, present })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::deduplication::TopicCommand;
+    use super::*;
+    use crate::{MetaCommand, NodeCommand, NodeId, NodeInfo};
+
+    const NODE: NodeId = NodeId::new(1);
+
+    fn register(machine: &mut MetaMachine, level: u32) {
+        let info = NodeInfo {
+            client_address: "a:1".to_owned(),
+            peer_address: "a:2".to_owned(),
+            store_id: 1,
+            zone: String::new(),
+            level,
+        };
+        machine.apply(MetaCommand::Node(NodeCommand::Register { node: NODE, info }));
+    }
+
+    fn new_topic(name: &str) -> NewTopic {
+        NewTopic {
+            time_ms: 0,
+            request_id: String::new(),
+            name: name.parse().unwrap(),
+            partitions: 1,
+            replication_factor: None,
+            retention: Retention::default(),
+            max_message_bytes: 1,
+            labels: [].into(),
+        }
+    }
+
+    /// Adds copies of the topic `orders` up to the limit of topics. Creating each by a command would be slow, because
+    /// every placement visits all partitions.
+    fn fill_with_topics(machine: &mut MetaMachine) {
+        machine.create_topic(new_topic("orders"), false).unwrap();
+        let orders = Arc::clone(machine.topics.values().next().unwrap());
+
+        for number in 1..machine.total(SharedLimit::Topics) {
+            let id = machine.allocate_topic();
+            let name: TopicName = format!("copy-{number}").parse().unwrap();
+            let partitions = vec![machine.allocate_partition(vec![NODE])];
+            let copy = TopicState { id, name: name.clone(), partitions, ..TopicState::clone(&orders) };
+            machine.topics.insert(name, Arc::new(copy));
+        }
+    }
+
+    #[test]
+    fn from_level_6_on_a_topic_gets_more_partitions_at_the_limit_of_topics() {
+        let mut machine = MetaMachine::new();
+        register(&mut machine, 5);
+        fill_with_topics(&mut machine);
+        let growth = TopicChange { partitions: Some(2), ..TopicChange::new("orders".parse().unwrap()) };
+        let refused = Err(MetaRejected::TooManyTopics { limit: 13_334 });
+        assert_eq!(machine.update_topic(growth.clone()), refused);
+
+        register(&mut machine, 6);
+        let predicted = machine.cluster_map().dry_run(TopicCommand::Update(growth.clone()), TopicOptions::default());
+        assert_eq!(predicted.err(), None);
+        let grown = machine.update_topic(growth).unwrap();
+        assert!(matches!(grown, MetaReply::TopicUpdated { topic } if topic.partition_count() == 2));
+        assert_eq!(machine.create_topic(new_topic("another"), false), refused);
+    }
 }

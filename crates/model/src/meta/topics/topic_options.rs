@@ -95,6 +95,7 @@ impl ClusterMap {
             details: self.details.of_topics().into(),
             ..MetaMachine::new()
         };
+        machine.nodes.level = self.level;
         machine.nodes.known = self.nodes.clone();
         machine.nodes.draining = self.draining.clone();
         let last = self.topics.values().map(|topic| topic.id.unmarked()).max();
