@@ -22,6 +22,7 @@ mod health;
 mod hostile_clients;
 mod http;
 mod identity;
+mod imports;
 mod kafka;
 mod large_backlog;
 mod leaderless;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_model::level::IMPORT_LEVEL;
+use quorate_model::meta::catalog::ResourceChange;
 use quorate_model::meta::details::Details;
 use quorate_model::meta::encode_owners;
 use quorate_model::meta::import::{ImportChange, ImportCommand};
@@ -32,6 +33,10 @@ use crate::routing::cluster::Cluster;
 use crate::routing::router::{RouteError, Routing};
 use crate::session::Session;
 use crate::session::operations::unary_operations;
+
+/// The highest id, without its flag bits, that an imported topic may keep. New topics get higher ids than all imported
+/// ones, and must stay below the flag bits, which begin at 2^51. This limit leaves ids for 17 billion new topics.
+const KEPT_TOPIC_ID_MAX: u64 = 1 << 50;
 
 unary_operations! {
     /// Returns the cluster map for a backup or a mirror.
@@ -134,9 +139,7 @@ impl Session {
             return Err(ApiError::new(Reason::InvalidArgument, "command: expected one about an import")
                 .with("field", &"command"));
         };
-        if let ImportCommand::Begin { topic, .. } = &*import {
-            TopicName::parse(topic.name.as_str())?;
-        }
+        check_import(&import)?;
 
         let import = match *import {
             ImportCommand::Change(topic, ImportChange::Controls(name, controls)) => {
@@ -228,6 +231,28 @@ impl Session {
             .limit(applied)
             .await
             .map_err(|_| failed(RouteError::Unknown("no reply before the deadline".to_owned())))?
+    }
+}
+
+/// Refuses the commands that no restore or mirror sends, and that would damage the metadata. The state machine can't
+/// refuse them, because it must apply old log entries as before.
+fn check_import(import: &ImportCommand) -> Result<(), ApiError> {
+    match import {
+        ImportCommand::Begin { topic, id, keeps_id, .. } => {
+            TopicName::parse(topic.name.as_str())?;
+            if *keeps_id && id.unmarked() > KEPT_TOPIC_ID_MAX {
+                let expected = format!("a topic id of at most {KEPT_TOPIC_ID_MAX}, without its flag bits");
+                return Err(ApiError::invalid(Reason::ImportRefused, "command", id, &expected));
+            }
+            Ok(())
+        }
+        // Only the change of the catalog around a retirement raises the map's version. Without a new version, the nodes
+        // would go on serving the topic under its old name.
+        ImportCommand::Change(_, ImportChange::Resource(ResourceChange::RetireTopic(name))) => {
+            let expected = "the deletion of a topic only as a part of a change of the catalog";
+            Err(ApiError::invalid(Reason::InvalidArgument, "command", name.as_str(), expected))
+        }
+        _ => Ok(()),
     }
 }
 
