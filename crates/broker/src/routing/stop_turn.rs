@@ -2,7 +2,8 @@
 //! can spare a node, stop together, and leave a partition without a majority.
 //!
 //! A node first shows that it wants the turn, and then reads what every other node shows. Of two nodes that do this at
-//! once, at least one therefore sees the other. The one with the higher id gives way.
+//! once, at least one therefore sees the other. The one with the higher id gives way. The list of nodes comes
+//! from the newest cluster map, because an older map may lack a node that has just joined.
 //!
 //! Nothing is stored, and no leader is involved. A turn ends when its time is over, or with its node's process. From
 //! then on, that node's missing replicas keep the others from stopping.
@@ -11,13 +12,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quorate_model::NodeId;
+use quorate_model::{ClusterMap, NodeId};
 use quorate_proto::internal::StopTurnState;
 use tokio::time::Instant;
 
 use super::cluster::Cluster;
 use super::status::status_of;
 use crate::platform::deadline::Deadline;
+use crate::platform::limits::PEER_CALL_TIMEOUT;
 
 /// How often a node asks whether a node with a higher id has given way.
 const GIVE_WAY_POLL: Duration = Duration::from_millis(50);
@@ -31,6 +33,8 @@ pub(crate) enum TurnRefused {
     Wanted(NodeId),
     #[error("node {0} has replicas, and doesn't answer")]
     Unanswered(NodeId),
+    #[error("this node can't confirm that its list of the cluster's nodes is current")]
+    StaleMap,
 }
 
 /// Whether this node wants or holds the turn to stop.
@@ -68,8 +72,13 @@ impl StopTurn {
         }
 
         loop {
-            let others = states_of_others(cluster, deadline).await?;
-            match decide(cluster.node, &others) {
+            // An older map can't grant the turn, but it still serves to name the node that is in the way.
+            let newest = cluster.newest_map(deadline.within(PEER_CALL_TIMEOUT)).await;
+            let is_map_newest = newest.is_some();
+            let map = newest.unwrap_or_else(|| cluster.map.current());
+
+            let others = states_of_others(cluster, &map).await?;
+            match decide(cluster.node, &others, is_map_newest) {
                 TurnDecision::Take => return Ok(claim),
                 TurnDecision::Refuse(refused) => return Err(refused),
                 TurnDecision::WaitFor(node) if deadline.expired() => return Err(TurnRefused::Wanted(node)),
@@ -104,8 +113,7 @@ impl Drop for TurnClaim<'_> {
 }
 
 /// Asks every other node for its state. A node without replicas needn't answer, because no majority depends on it.
-async fn states_of_others(cluster: &Cluster, deadline: Deadline) -> Result<Vec<(NodeId, StopTurnState)>, TurnRefused> {
-    let map = cluster.fresh_map(deadline).await;
+async fn states_of_others(cluster: &Cluster, map: &ClusterMap) -> Result<Vec<(NodeId, StopTurnState)>, TurnRefused> {
     let others: Vec<NodeId> = map.nodes.keys().copied().filter(|node| *node != cluster.node).collect();
     let mut calls = Vec::new();
     for node in &others {
@@ -133,14 +141,15 @@ enum TurnDecision {
     Refuse(TurnRefused),
 }
 
-fn decide(this: NodeId, others: &[(NodeId, StopTurnState)]) -> TurnDecision {
+fn decide(this: NodeId, others: &[(NodeId, StopTurnState)], is_map_newest: bool) -> TurnDecision {
     let lowest = |state: StopTurnState| others.iter().filter(|(_, it)| *it == state).map(|(node, _)| *node).min();
     if let Some(holder) = lowest(StopTurnState::Held) {
         return TurnDecision::Refuse(TurnRefused::Held(holder));
     }
 
     match lowest(StopTurnState::Wanted) {
-        None => TurnDecision::Take,
+        None if is_map_newest => TurnDecision::Take,
+        None => TurnDecision::Refuse(TurnRefused::StaleMap),
         Some(rival) if rival < this => TurnDecision::Refuse(TurnRefused::Wanted(rival)),
         Some(rival) => TurnDecision::WaitFor(rival),
     }
@@ -155,12 +164,21 @@ mod tests {
     #[test]
     fn the_turn_to_stop_is_refused_if_another_node_holds_it_or_a_node_with_a_lower_id_wants_it() {
         let [first, second, third] = [1, 2, 3].map(NodeId::new);
-        let between = |lower, higher| decide(second, &[(first, lower), (third, higher)]);
+        let between = |lower, higher| decide(second, &[(first, lower), (third, higher)], true);
 
         assert_eq!(between(Unspecified, Unspecified), TurnDecision::Take);
         assert_eq!(between(Unspecified, Wanted), TurnDecision::WaitFor(third));
         assert_eq!(between(Wanted, Wanted), TurnDecision::Refuse(TurnRefused::Wanted(first)));
         assert_eq!(between(Wanted, Held), TurnDecision::Refuse(TurnRefused::Held(third)));
+    }
+
+    #[test]
+    fn the_turn_to_stop_is_refused_with_a_map_that_may_lack_a_new_node() {
+        let [first, second] = [1, 2].map(NodeId::new);
+        let with_older_map = |state| decide(first, &[(second, state)], false);
+
+        assert_eq!(with_older_map(Unspecified), TurnDecision::Refuse(TurnRefused::StaleMap));
+        assert_eq!(with_older_map(Held), TurnDecision::Refuse(TurnRefused::Held(second)));
     }
 
     #[test]
