@@ -100,6 +100,10 @@ fn dev_commands_accept_only_the_data_directory_of_the_running_cluster() {
 
     let relative = Path::new("..").join(directory.file_name().unwrap());
     with_data("status", &relative).ok();
+    let data_first = |data: &Path| cluster.line(&format!("dev --data {} status", data.display()));
+    data_first(directory).ok();
+    data_first(cluster.user().home()).fails(1, &["no development cluster is running in"]);
+    cluster.line("dev --nodes 1 stop").fails(2, &["can't be used with a command"]);
     for command in ["pause 1", "resume 1", "kill 1", "restart 1", "stop"] {
         with_data(command, directory).ok();
     }

@@ -32,7 +32,7 @@ const CONTEXT: &str = "dev";
 /// Starts server processes, shows a first example, and stops them with Ctrl-C. Other commands connect to this cluster
 /// while it runs.
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
+#[command(override_usage = "quorate dev [OPTIONS]\n       quorate dev <COMMAND>")]
 pub(crate) struct Dev {
     #[command(flatten)]
     start: Start,
@@ -41,7 +41,7 @@ pub(crate) struct Dev {
 }
 
 /// Options of starting a cluster.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, PartialEq, Eq, Args)]
 struct Start {
     /// Number of nodes [default: 3, or as many as the data directory has]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=NODES_MAX))]
@@ -160,6 +160,12 @@ struct ActionRow {
 
 impl Dev {
     pub(crate) async fn run(&self, output: Output) -> Result<(), Failure> {
+        // The parser can't check this: it would refuse every option before a command, also `--data`.
+        let only_data = Start { data: self.start.data.clone(), ..Start::default() };
+        if self.command.is_some() && self.start != only_data {
+            return Err(Failure::usage("the options that start a cluster can't be used with a command, except --data")
+                .advise("leave out those options, or the command"));
+        }
         if self.command.is_some()
             && let Some(directory) = &self.start.data
         {
