@@ -32,8 +32,10 @@ const FIELDS: [Field; 5] = [
 pub(super) fn of(timing: &Timing) -> Vec<String> {
     match timing {
         Timing::Cron { expression, .. } => {
-            let fields = expression.split_whitespace().zip(&FIELDS);
-            fields.filter_map(|(text, field)| text.split(',').find_map(|item| long_step(item, field))).collect()
+            let texts = Vec::from_iter(expression.split_whitespace());
+            let fields = texts.iter().zip(&FIELDS);
+            let long_steps = fields.filter_map(|(text, field)| text.split(',').find_map(|item| long_step(item, field)));
+            long_steps.chain(day_step_of_one(&texts)).collect()
         }
         Timing::Interval(interval_ms) | Timing::IntervalFrom { interval_ms, .. } => {
             Vec::from_iter(calendar_interval(interval_ms / 1_000))
@@ -53,6 +55,27 @@ fn long_step(item: &str, field: &Field) -> Option<String> {
         "an interval is no alternative, because it can be at most 366 days".to_owned()
     };
     Some(format!("the step of `{item}` is longer than the {name} field, so it matches {cycle}; {advice}"))
+}
+
+/// The warning for an expression such as `0 9 */1 * MON`, which other schedulers run only on Mondays. Here `*/1` counts
+/// as a restriction, and a day needs to match only one of two restricted day fields, so the expression runs daily.
+fn day_step_of_one(fields: &[&str]) -> Option<String> {
+    let &[_, _, day, _, weekday] = fields else { return None };
+    let is_step_of_one = |field: &str| {
+        let parts = field.split_once('/');
+        parts.is_some_and(|(range, step)| matches!(range, "*" | "?" | "") && step.trim_start_matches('0') == "1")
+    };
+    let (step, other) = if is_step_of_one(day) { (day, weekday) } else { (weekday, day) };
+
+    let is_other_unrestricted = is_step_of_one(other) || matches!(other.split(',').next(), Some("*" | "?"));
+    let must_both_match = weekday.starts_with('+');
+    if !is_step_of_one(step) || is_other_unrestricted || must_both_match {
+        return None;
+    }
+    Some(format!(
+        "`{step}` makes every day match, because a day needs to match only one of the two day fields; you probably \
+         meant `*` instead, which leaves the choice of days to `{other}`"
+    ))
 }
 
 fn calendar_interval(seconds: u64) -> Option<String> {
@@ -91,6 +114,8 @@ mod tests {
             (cron("0 0 */45 * *"), "once a month", "`45d`"),
             (cron("0 0 1 */18 *"), "once a year", "366 days"),
             (cron("0 0 * * */14"), "once a week", "`14d`"),
+            (cron("0 9 */1 * MON"), "every day", "`MON`"),
+            (cron("0 9 15 * */1"), "every day", "`15`"),
             (every("1month"), "30.44 days", "`0 0 1 * *`"),
             (every("3months"), "91.32 days", "`0 0 1 */3 *`"),
             (every("5months"), "152.20 days", "list the months"),
@@ -98,6 +123,13 @@ mod tests {
         ] {
             let warnings = of(&timing);
             assert!(matches!(&warnings[..], [text] if text.contains(real) && text.contains(meant)), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn a_step_of_one_has_no_warning_where_it_acts_like_a_wildcard() {
+        for expression in ["0 9 */1 * *", "0 9 ? * */1", "0 9 */1 * */1", "0 9 */1 * +MON", "*/1 */1 1 */1 MON"] {
+            assert!(of(&cron(expression)).is_empty(), "{expression}");
         }
     }
 

@@ -1,7 +1,9 @@
 //! Parses cron expressions. The guide to schedules describes the dialect.
+//!
+//! A stored expression is parsed again by each later version, so an expression that was accepted must keep its meaning.
 
-use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
+use croner::{Cron, JobType};
 use quorate_model::Reason;
 
 use crate::platform::error::ApiError;
@@ -35,38 +37,22 @@ pub(super) fn parse(expression: &str) -> Result<Cron, ApiError> {
     })
 }
 
-/// Whether an expression names times of day, which it does unless it matches every hour. An expression for every hour
-/// keeps its rhythm when the clocks change for daylight saving time.
+/// Whether an expression names times of day, each of which runs once when the clocks change for daylight saving time.
+/// Any other expression keeps its rhythm through the change.
 pub(super) fn has_times_of_day(cron: &Cron) -> bool {
-    cron.pattern.hours.values().len() < 24
+    cron.determine_job_type() == JobType::FixedTime
 }
 
 fn parse_fields(fields: &[&str]) -> Option<Cron> {
-    let mut fields = Vec::from_iter(fields.iter().copied().map(without_steps_of_one));
-    let cron = parser(FixedTimeRule::All).parse(&fields.join(" ")).ok()?;
-    if has_times_of_day(&cron) {
-        return Some(cron);
-    }
+    // Under `NoWildcard`, an expression keeps its rhythm if its minute or its hour has a wildcard or a step. So
+    // `*/15 0-23` keeps it, whereas `15 0-23` names 24 times of day.
+    let is_hourly = match fields {
+        [name] => name.eq_ignore_ascii_case("@hourly"),
+        _ => matches!(fields, [_, "*" | "*/1" | "0-23", ..]),
+    };
+    let rule = if is_hourly { FixedTimeRule::NoWildcard } else { FixedTimeRule::All };
 
-    // The library keeps the rhythm through a change of the clocks only if the hour is `*`, and not for an equivalent
-    // such as `0-23`.
-    if let Some(hour) = fields.get_mut(1) {
-        *hour = "*".to_owned();
-    }
-    parser(FixedTimeRule::NoWildcard).parse(&fields.join(" ")).ok()
-}
-
-fn parser(rule: FixedTimeRule) -> CronParser {
     // `sloppy_ranges` reads `5/15` as every 15 minutes from minute 5 on, as other schedulers do.
     let builder = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).sloppy_ranges(true);
-    builder.fixed_time_rule(rule).build()
-}
-
-/// Replaces `*/1` by `*`. The library would take it for a restricted day field, and run on the days of either field.
-fn without_steps_of_one(field: &str) -> String {
-    let is_wildcard = |item: &str| {
-        item.split_once('/')
-            .is_some_and(|(range, step)| matches!(range, "*" | "") && step.trim_start_matches('0') == "1")
-    };
-    Vec::from_iter(field.split(',').map(|item| if is_wildcard(item) { "*" } else { item })).join(",")
+    builder.fixed_time_rule(rule).build().parse(&fields.join(" ")).ok()
 }

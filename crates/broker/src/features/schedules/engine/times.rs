@@ -135,7 +135,7 @@ impl Times {
     }
 
     /// The time that the clocks of the schedule's zone show at an instant. `None` if the schedule names no times of
-    /// day, as with an interval or a cron expression that matches every hour.
+    /// day, as with an interval or a cron expression whose hour is `*`.
     pub(crate) fn local_time(&self, time_ms: u64) -> Option<u64> {
         let (_, zone) = self.times_of_day()?;
         on_clocks_of(zone, time_ms)
@@ -205,11 +205,21 @@ mod tests {
 
     #[test]
     fn an_expression_for_every_hour_continues_through_a_change_of_the_clocks() {
-        for expression in ["0 * * * *", "@hourly", "0 */1 * * *", "0 0-23 * * *", "0 0-11,12-23 * * *"] {
+        for expression in ["0 * * * *", "@hourly", "0 */1 * * *"] {
             let hours = |after| next(expression, "Europe/Berlin", after, 3);
             assert_eq!(hours("2027-10-30T23:30Z"), "10-31T00:00 10-31T01:00 10-31T02:00");
             assert_eq!(hours("2027-03-27T23:30Z"), "03-28T00:00 03-28T01:00 03-28T02:00");
         }
+    }
+
+    #[test]
+    fn a_range_of_all_hours_names_times_of_day_unless_the_minute_has_a_wildcard() {
+        let berlin = |expression, after| next(expression, "Europe/Berlin", after, 3);
+        for expression in ["15 0-23 * * *", "15 0-11,12-23 * * *"] {
+            assert_eq!(berlin(expression, "2027-03-27T23:30Z"), "03-28T00:15 03-28T01:00 03-28T01:15");
+            assert_eq!(berlin(expression, "2027-10-30T23:30Z"), "10-31T00:15 10-31T02:15 10-31T03:15");
+        }
+        assert_eq!(berlin("*/30 0-23 * * *", "2027-10-31T00:15Z"), "10-31T00:30 10-31T01:00 10-31T01:30");
     }
 
     #[test]
@@ -227,8 +237,9 @@ mod tests {
     fn day_and_weekday_fields_combine_with_steps_and_special_characters() {
         // 1 January 2027 is a Friday.
         for (expression, expected) in [
-            ("0 0 */1 * MON", "01-04T00:00 01-11T00:00"),
-            ("0 0 1 * */1", "02-01T00:00 03-01T00:00"),
+            ("0 0 */1 * MON", "01-02T00:00 01-03T00:00"),
+            ("0 0 1 * */1", "01-02T00:00 01-03T00:00"),
+            ("0 0 */1 * +MON", "01-04T00:00 01-11T00:00"),
             ("0 0 */2 * MON", "01-03T00:00 01-04T00:00"),
             ("0 0 1-7 * +MON", "01-04T00:00 02-01T00:00"),
             ("0 0 * * MON#1", "01-04T00:00 02-01T00:00"),
