@@ -284,11 +284,12 @@ async fn neither_a_transfer_nor_a_shutdown_repeats_a_request_in_flight() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_a_stopping_node_abandons_is_repeated_after_its_deadline_as_the_next_attempt() {
+async fn a_request_that_a_stopping_node_abandons_is_repeated_after_its_deadline_and_costs_no_attempt() {
     let (mut endpoint, mut cluster) = three_nodes().await;
     let address = with_topics(&cluster, 1).await;
     let push = endpoint.push("/hooks/", v1::PushFormat::Raw);
-    let ack_deadline = Duration::from_secs(3);
+    // The node must abandon the request well before this deadline, because a request that times out is a failure.
+    let ack_deadline = Duration::from_secs(8);
     let subscription = v1::Subscription { ack_deadline: ack_deadline.try_into().ok(), ..pushing(push) };
     subscribe(&address, "billing", subscription).await.unwrap();
 
@@ -301,7 +302,7 @@ async fn a_request_that_a_stopping_node_abandons_is_repeated_after_its_deadline_
     let repeated = endpoint.next().await;
     assert!(published.elapsed() >= ack_deadline, "posted again after {:?}", published.elapsed());
     assert_eq!(repeated.body, abandoned.body);
-    assert_eq!(repeated.headers["quorate-delivery-attempt"], "2");
+    assert_eq!(repeated.headers["quorate-delivery-attempt"], "1");
     repeated.respond(200);
     cluster.stop().await;
 }

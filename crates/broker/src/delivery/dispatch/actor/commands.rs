@@ -198,8 +198,10 @@ pub(super) fn join(
         dispatcher.allow_recalls(session.id);
     }
     if session.keeps_leases {
-        let is_stream = session.identity.kind == ConsumerKind::Stream;
-        dispatcher.keep_leases(session.id, is_stream && session.taken.is_some() && !session.follows_leases);
+        // A push worker reports no delivery as taken, and nacks each request that fails. So the lease of a request that
+        // a stopping node abandons expires without a failed attempt.
+        let can_report = matches!(session.identity.kind, ConsumerKind::Stream | ConsumerKind::Push);
+        dispatcher.keep_leases(session.id, can_report && session.taken.is_some() && !session.follows_leases);
     }
     if let Some(consumer) = consumer_stats.joined(session.id, &session.identity, time_of_day_ms) {
         // The broker's own workers take each message at once, like a pull.

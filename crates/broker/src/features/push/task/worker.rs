@@ -172,7 +172,7 @@ impl Worker {
         let abandoning = &self.broker.push.shutdown.abandoning;
         let Some(response) = abandoning.run_until_cancelled(timeout(limit, posting)).await else {
             // The endpoint may still be working on the message, so the lease stays. The next leader takes the lease
-            // over, and counts a failed attempt at its deadline, as for any request without a response.
+            // over. Its expiry costs no attempt, because the endpoint hasn't failed.
             self.counters.unanswered.inc();
             self.broker.push.shutdown.count_abandoned_request();
             return;
