@@ -45,19 +45,46 @@ def shared_schema(quorate_cluster):
     with quorate_cluster.client() as client:
         client.schemas.put("shared", "json", {"type": "object"})
 
-@pytest.mark.parametrize("fault", ["kill", "freeze", "restart"])
-def test_starts_clean(quorate_client, quorate_cluster, fault):
-    assert [schema.name for schema in quorate_client.schemas.list()] == ["shared"]
-    quorate_client.schemas.put("own", "json", {"type": "object"})
-    quorate_client.topics.create("jobs")
-    quorate_client.schemas.set_for_topic("jobs", "own")
-    getattr(quorate_cluster, fault)(1)
+@pytest.mark.parametrize("fault", ["kill", "pause", "restart"])
+def test_starts_clean(quorate_clean_client, quorate_cluster, fault):
+    assert [schema.name for schema in quorate_clean_client.schemas.list()] == ["shared"]
+    quorate_clean_client.schemas.put("own", "json", {"type": "object"})
+    quorate_clean_client.topics.create("jobs")
+    quorate_clean_client.schemas.set_for_topic("jobs", "own")
+    quorate_cluster.cli("dev", fault, "1")
+"""
+
+DEPENDENT_TESTS = """
+import pytest
+from quorate.testing import DevCluster
+
+@pytest.fixture(scope="session")
+def quorate_cluster():
+    with DevCluster(3) as cluster:
+        yield cluster
+
+def test_leaves_a_schema_and_a_dead_node(quorate_client, quorate_cluster):
+    quorate_client.schemas.put("kept", "json", {"type": "object"})
+    quorate_cluster.cli("dev", "kill", "3")
+    quorate_cluster.kill(2)
+
+def test_finds_both(quorate_client, quorate_cluster):
+    assert [schema.name for schema in quorate_client.schemas.list()] == ["kept"]
+    assert [node["state"] for node in quorate_cluster._nodes()] == ["running", "running", "stopped"]
 """
 
 
-def test_the_fixture_heals_the_nodes_and_deletes_only_the_tests_own_schemas(tmp_path: Path) -> None:
-    (tmp_path / "test_leaks.py").write_text(LEAKING_TESTS)
-    subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, timeout=TIMEOUT, check=True)
+def run_pytest(directory: Path, tests: str) -> None:
+    (directory / "test_of_a_user.py").write_text(tests)
+    subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=directory, timeout=TIMEOUT, check=True)
+
+
+def test_the_clean_client_heals_the_nodes_and_deletes_only_the_tests_own_schemas(tmp_path: Path) -> None:
+    run_pytest(tmp_path, LEAKING_TESTS)
+
+
+def test_the_plain_client_keeps_schemas_and_undoes_only_the_faults_of_the_clusters_methods(tmp_path: Path) -> None:
+    run_pytest(tmp_path, DEPENDENT_TESTS)
 
 
 def test_a_fake_delivery_has_the_message_and_records_how_it_was_first_settled() -> None:

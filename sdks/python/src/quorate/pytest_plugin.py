@@ -20,23 +20,42 @@ def quorate_cluster() -> Iterator[DevCluster]:
 def quorate_client(quorate_cluster: DevCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     """A blocking client of `quorate_cluster`. During the test, `Client()` and `AsyncClient()` connect there too.
 
-    After the test, frozen nodes are resumed and killed ones restarted. All half messages, subscriptions and topics are
-    deleted, and so are the schemas that the test has created. Schemas from fixtures with a wider scope stay.
+    All half messages, subscriptions and topics are deleted after the test. Before that, the nodes that the cluster's
+    methods `kill`, `freeze`, `kill_leader` and `freeze_leader` have hit are restarted or resumed.
     """
-    for name in ("KEY_FILE", "CA_FILE", "SERVER_NAME", "CERT_FILE", "CERT_KEY_FILE"):
-        monkeypatch.delenv(f"QUORATE_{name}", raising=False)
-    for name, value in quorate_cluster.env.items():
-        monkeypatch.setenv(name, value)
-
-    with _direct_client(quorate_cluster) as admin:
-        earlier_schemas = _schema_names(admin)
+    _point_environment_at(quorate_cluster, monkeypatch)
 
     # These steps run in reverse order, each even if another fails. Closing the client can need the healed nodes.
     with ExitStack() as afterwards:
-        afterwards.callback(_delete_resources, quorate_cluster, earlier_schemas)
+        afterwards.callback(_delete_resources, quorate_cluster)
+        client = afterwards.enter_context(quorate_cluster.client())
+        afterwards.callback(quorate_cluster._undo_faults)
+        yield client
+
+
+@pytest.fixture
+def quorate_clean_client(quorate_cluster: DevCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    """Like `quorate_client`, but also deletes the schemas that the test has created, and heals every node.
+
+    Schemas from fixtures with a wider scope stay.
+    """
+    _point_environment_at(quorate_cluster, monkeypatch)
+    with _direct_client(quorate_cluster) as admin:
+        earlier_schemas = _schema_names(admin)
+
+    with ExitStack() as afterwards:
+        afterwards.callback(_delete_schemas, quorate_cluster, earlier_schemas)
+        afterwards.callback(_delete_resources, quorate_cluster)
         client = afterwards.enter_context(quorate_cluster.client())
         afterwards.callback(quorate_cluster.heal)
         yield client
+
+
+def _point_environment_at(cluster: DevCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("KEY_FILE", "CA_FILE", "SERVER_NAME", "CERT_FILE", "CERT_KEY_FILE"):
+        monkeypatch.delenv(f"QUORATE_{name}", raising=False)
+    for name, value in cluster.env.items():
+        monkeypatch.setenv(name, value)
 
 
 def _direct_client(cluster: DevCluster) -> Client:
@@ -54,7 +73,7 @@ def _schema_names(client: Client) -> set[str]:
         return set()
 
 
-def _delete_resources(cluster: DevCluster, earlier_schemas: set[str]) -> None:
+def _delete_resources(cluster: DevCluster) -> None:
     with _direct_client(cluster) as client:
         _discard_half_messages(client)
         # Subscriptions go first, because a topic that gets their dead letters can't be deleted.
@@ -63,6 +82,10 @@ def _delete_resources(cluster: DevCluster, earlier_schemas: set[str]) -> None:
         for topic in client.topics.list():
             if topic.name != "_audit" and not topic.name.startswith("_quorate"):
                 client.topics.delete(topic.name)
+
+
+def _delete_schemas(cluster: DevCluster, earlier_schemas: set[str]) -> None:
+    with _direct_client(cluster) as client:
         for name in _schema_names(client) - earlier_schemas:
             client.schemas.delete(name)
 

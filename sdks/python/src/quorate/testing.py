@@ -55,6 +55,8 @@ class DevCluster:
             advice = "install the wheel quorate-server, put `quorate` in PATH, or set QUORATE_BIN"
             raise FileNotFoundError(f"can't find the program {name!r}: {advice}")
         self._binary = os.path.abspath(found)
+        # The ids of the nodes that `kill` or `freeze` has hit since the last `_undo_faults`.
+        self._faulted: set[int] = set()
         self._directory = Path(tempfile.mkdtemp(prefix="quorate-"))
         data = self._directory / "data"
         self._watchdog = subprocess.Popen(
@@ -116,10 +118,12 @@ class DevCluster:
     def kill(self, node: int) -> None:
         """Kills a node with SIGKILL, as in a crash. It keeps its data for `restart`."""
         self.cli("dev", "kill", str(node))
+        self._faulted.add(node)
 
     def freeze(self, node: int) -> None:
         """Stops a node with SIGSTOP, as if its machine hung: its connections stay open, but nothing answers."""
         self.cli("dev", "pause", str(node))
+        self._faulted.add(node)
 
     def resume(self, node: int) -> None:
         """Lets a frozen node continue."""
@@ -146,7 +150,15 @@ class DevCluster:
 
     def heal(self) -> None:
         """Resumes the frozen nodes, and restarts the killed ones."""
-        nodes = self._nodes()
+        self._heal(self._nodes())
+
+    def _undo_faults(self) -> None:
+        """Heals only the nodes that `kill` or `freeze` has hit. A suite may need others to stay down between tests."""
+        if self._faulted:
+            self._heal([node for node in self._nodes() if node["node_id"] in self._faulted])
+            self._faulted.clear()
+
+    def _heal(self, nodes: list[dict[str, Any]]) -> None:
         # Resuming comes first, because a restarted node may wait for a majority.
         for node in nodes:
             if node["state"] == "paused":
