@@ -3,6 +3,7 @@
 import json
 import re
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -59,7 +60,18 @@ def test_a_time_as_text_is_named(client: Client) -> None:
         client.schedules.put("weekly", "jobs", interval=WRONG)
 
 
-def test_a_schema_may_be_a_dict_unless_it_is_protobuf(client: Client) -> None:
+def test_an_object_with_the_fields_of_a_settings_class_is_accepted(client: Client) -> None:
+    retention: Any = SimpleNamespace(age=60, bytes=None, messages=None)
+    dead_letter: Any = SimpleNamespace(topic="failed", max_attempts=7)
+    client.topics.create("failed")
+
+    assert client.topics.create("jobs", retention=retention).retention.age.seconds == 60
+    workers = client.subscriptions.create("workers", "jobs", dead_letter=dead_letter)
+    assert workers.dead_letter_policy.max_delivery_attempts == 7
+
+
+def test_a_schema_may_be_a_dict_unless_it_is_protobuf(quorate_clean_client: Client) -> None:
+    client = quorate_clean_client
     order = {"type": "record", "name": "Order", "fields": [{"name": "cents", "type": "long"}]}
     client.schemas.put("order", "avro", order)
     assert json.loads(client.schemas.get("order").revisions[0].definition) == order

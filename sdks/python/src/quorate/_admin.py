@@ -449,10 +449,16 @@ def _check_class(name: str, value: object, kind: type, example: str) -> None:
         raise TypeError(f"{name} is {value!r:.80}; it must be {wanted}")
 
 
+def _check_fields(name: str, value: object, kind: type, example: str) -> None:
+    """Also accepts an object of another class that has all the fields of `kind`, because 0.4.0 did."""
+    if not all(hasattr(value, attribute) for attribute in kind.__annotations__):
+        _check_class(name, value, kind, example)
+
+
 def _retention(limits: Retention | None) -> v1.Retention | None:
     if not limits:
         return None
-    _check_class("retention", limits, Retention, "age=timedelta(days=7)")
+    _check_fields("retention", limits, Retention, "age=timedelta(days=7)")
     return _wire(v1.Retention, age=duration(limits.age, "retention.age"), bytes=limits.bytes, messages=limits.messages)
 
 
@@ -522,7 +528,7 @@ def _subscription(name: str, settings: SubscriptionSettings) -> v1.Subscription:
 def _dead_letter(policy: DeadLetter | None) -> v1.DeadLetterPolicy | None:
     if not policy:
         return None
-    _check_class("dead_letter", policy, DeadLetter, "'failed-jobs', max_attempts=5")
+    _check_fields("dead_letter", policy, DeadLetter, "'failed-jobs', max_attempts=5")
     check_number("dead_letter.max_attempts", policy.max_attempts)
     return _wire(v1.DeadLetterPolicy, topic=policy.topic, max_delivery_attempts=policy.max_attempts)
 
@@ -530,7 +536,7 @@ def _dead_letter(policy: DeadLetter | None) -> v1.DeadLetterPolicy | None:
 def _circuit_breaker(breaker: CircuitBreaker | None) -> v1.CircuitBreaker | None:
     if not breaker:
         return None
-    _check_class("circuit_breaker", breaker, CircuitBreaker, "")
+    _check_fields("circuit_breaker", breaker, CircuitBreaker, "")
     return _wire(
         v1.CircuitBreaker,
         failure_percent=breaker.failure_percent,
@@ -543,7 +549,7 @@ def _circuit_breaker(breaker: CircuitBreaker | None) -> v1.CircuitBreaker | None
 def _push(push: Push | None) -> v1.PushConfig | None:
     if not push:
         return None
-    _check_class("push", push, Push, "'https://example.com/orders'")
+    _check_fields("push", push, Push, "'https://example.com/orders'")
     config = _wire(v1.PushConfig, url=push.url, max_concurrency=push.max_concurrency)
     # The errors of `_wire` show the value, which must not happen to a secret.
     config.MergeFrom(v1.PushConfig(secret=push.secret))
