@@ -102,11 +102,34 @@ fn apply_and_http_manage_the_same_schedules() {
         json!(["paused", 21_600, "sales"])
     );
     apply("key = 'other'").fails(1, &["key"]);
+    let monthly = b"[[schedule]]\nname = 'nightly'\ntopic = 'jobs'\nevery = '1month'";
+    let step = cluster.user().run_with_input(&["apply", "-f", "-", "-o", "json"], monthly).ok().object();
+    assert_eq!(step["changes"], json!([{ "setting": "timing", "from": "every 6h", "to": "every 1month" }]));
 
     http("", &["-d", r#"{"schedule":{"name":"web","topic":"jobs","interval":"60s"}}"#]);
     assert_eq!(http("?page_size=1&topic=jobs", &[])["schedules"][0]["name"], "nightly");
     assert_eq!(http("/nightly", &["-X", "DELETE"]), json!({}));
     assert_eq!(cluster.line("schedule ls -o json").ok().object()["name"], "web");
+}
+
+#[test]
+fn apply_changes_no_schedule_after_a_failed_one_unless_it_is_parallel() {
+    // A schedule's data is checked against the schema only when the schedule is stored.
+    let file = br#"
+        schema = [{ name = "number", type = "json", definition = '{"type": "number"}' }]
+        topic = [{ name = "jobs", schema = "number" }]
+        schedule = [
+            { name = "a", topic = "jobs", every = "1h", data = "text" },
+            { name = "b", topic = "jobs", every = "1h", data = "1" },
+        ]
+    "#;
+    let cluster = Cluster::start(1);
+
+    cluster.user().run_with_input(&["apply", "-f", "-"], file).fails(1, &["schedule a"]);
+    assert_eq!(cluster.line("schedule ls -o json").ok().text(), "");
+
+    cluster.user().run_with_input(&["apply", "-f", "-", "--parallel"], file).fails(1, &["schedule a"]);
+    assert_eq!(cluster.line("schedule ls -o json").ok().object()["name"], "b");
 }
 
 #[test]

@@ -45,6 +45,9 @@ pub(crate) struct Apply {
     /// for names that begin with `payments.`, or `*` for all
     #[arg(long, value_name = "PATTERN", value_parser = Pattern::parse)]
     prune: Option<Pattern>,
+    /// Change up to 32 schedules at once, which is faster. If one fails, later ones may have been changed too
+    #[arg(long)]
+    parallel: bool,
     #[command(flatten)]
     confirmation: Confirmation,
 }
@@ -68,7 +71,7 @@ impl Apply {
                 let steps = plan::plan(&resources, &Existing::load(&client, &resources).await?, prune)?;
                 self.confirmation.ask(&client, &Vec::from_iter(steps.iter().filter_map(Step::removal))).await?;
             }
-            resources.apply(&client, prune, &mut report).await?;
+            resources.apply(&client, prune, self.parallel, &mut report).await?;
         }
         match changes {
             _ if output.is_json() => Ok(()),
@@ -82,20 +85,22 @@ impl Apply {
 impl Resources {
     /// Creates and updates the resources without printing anything.
     pub(crate) async fn apply_quietly(&self, client: &Client) -> Result<(), Failure> {
-        self.apply(client, None, &mut |_| Ok(())).await
+        self.apply(client, None, false, &mut |_| Ok(())).await
     }
 
     async fn apply(
         &self,
         client: &Client,
         prune: Option<&Pattern>,
+        is_parallel: bool,
         report: &mut impl FnMut(&Step) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let conflicts = [Reason::TopicExists, Reason::SubscriptionExists, Reason::EtagMismatch];
         let mut attempt = 1;
         'planning: loop {
             let steps = plan::plan(self, &Existing::load(client, self).await?, prune)?;
-            for batch in plan::batches(&steps) {
+            let batches = if is_parallel { plan::batches(&steps) } else { Vec::from_iter(steps.chunks(1)) };
+            for batch in batches {
                 let results = join_all(batch.iter().map(|step| step.execute(client))).await;
                 // Every change that was made is reported, also one that was sent together with a failed one.
                 let mut failed = None;
