@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::diagnosis::{
-    Facts, Finding, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, Rule, SubscriptionFacts, Symptom,
-    TierFacts, UncommittedFacts, stopped,
+    Facts, Finding, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, Rule, Severity, SubscriptionFacts,
+    Symptom, TierFacts, UncommittedFacts, stopped,
 };
 use crate::forecast::Forecast;
 use crate::ids::NodeId;
@@ -200,6 +200,13 @@ fn each_rule_is_found_alone_and_a_healthy_cluster_has_no_finding() {
         rules.dedup();
         rules.retain(|other| (rule, *other) != (Rule::CommitUnknown, Rule::PublishFailed));
         assert_eq!(rules, [rule]);
+    }
+}
+
+#[test]
+fn findings_about_older_copy_commands_are_notices_and_so_change_no_exit_code() {
+    for rule in [Rule::OlderCopyCommand, Rule::CopyRepeatsMessages, Rule::RestoreNeedsNewCommand] {
+        assert_eq!(rule.info().severity, Severity::Notice, "{rule:?}");
     }
 }
 
