@@ -1,5 +1,5 @@
-//! An erasure also removes the copies of messages in other partitions' outboxes, and reports what it has to leave.
-//! Later backups drop the erased messages too.
+//! An erasure also removes the copies of messages in other partitions' outboxes and in publishers' retries, and reports
+//! what it has to leave. Later backups drop the erased messages too.
 
 #![allow(clippy::unwrap_used)]
 
@@ -9,7 +9,7 @@ use quorate_client::{Hold, Message};
 use serde_json::Value;
 
 use crate::erasure::{found, marked, noise};
-use crate::support::{Cluster, eventually, shell};
+use crate::support::{Cluster, Kafka, eventually, shell};
 
 fn partition(cluster: &Cluster, topic: &str) -> Value {
     cluster.line(&format!("topic get {topic} -o json")).ok().object()["partition_status"][0].clone()
@@ -40,6 +40,29 @@ fn no_file_holds_a_deleted_message_of_a_transaction_or_a_discarded_half_message(
     let rewrites = cluster.metric("quorate_rewrites_finished_total");
     run("quorate cluster erase --wait");
     assert_eq!(cluster.metric("quorate_rewrites_finished_total"), rewrites, "nothing was staged since");
+}
+
+#[test]
+fn no_file_holds_the_retry_of_a_message_that_retention_has_removed() {
+    let cluster = Cluster::start(1);
+    let kafka = Kafka::new(&cluster, None);
+    let mut marks = HashSet::new();
+    let message = marked(&mut marks, 300);
+    cluster.line("topic create limited --retention-messages 2").ok();
+    assert_eq!(kafka.produce_idempotent("limited", message.clone(), 7), Some(0));
+    eventually("retention removes the first message", || {
+        kafka.produce("limited", "later", None).unwrap();
+        (partition(&cluster, "limited")["log_start_offset"].as_u64() > Some(0)).then_some(())
+    });
+
+    // Without a limit, retention can't remove the retry's log segment too.
+    cluster.line("topic update limited --retention-messages forever").ok();
+    kafka.produce("limited", "last", None).unwrap();
+    assert_eq!(kafka.produce_idempotent("limited", message, 7), Some(0), "the retry is no duplicate");
+
+    cluster.line("cluster erase --wait --strict").ok();
+    assert_eq!(found(&cluster.data_dir(1), &marks), [].into(), "the retry stays");
+    assert!(cluster.line("read limited --exit -o raw").ok().text().trim_end().ends_with("last"));
 }
 
 #[test]

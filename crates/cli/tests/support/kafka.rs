@@ -105,6 +105,13 @@ impl Kafka {
         Some(self.produce_until(topic, records, transaction, ErrorCode::NONE)?.base_offset.unsigned_abs())
     }
 
+    /// Writes the first record of an idempotent producer, and returns its offset. A further call is a retry.
+    pub(crate) fn produce_idempotent(&self, topic: &str, value: Vec<u8>, producer_id: i64) -> Option<u64> {
+        let producer = Some(KafkaProducer { id: producer_id, epoch: 0, sequence: 0 });
+        let batch = KafkaBatch { producer, ..KafkaBatch::of([KafkaRecord::of(value)]) };
+        Some(self.send_until(topic, &batch, None, ErrorCode::NONE)?.base_offset.unsigned_abs())
+    }
+
     /// Sends one batch until a node refuses it with this error.
     pub(crate) fn refusal(&self, topic: &str, records: Vec<KafkaRecord>, error: ErrorCode) -> PartitionProduceResponse {
         self.produce_until(topic, records, None, error).expect("the batch is refused")
@@ -120,6 +127,16 @@ impl Kafka {
         let producer = transaction.map(|it| it.producer);
         let transactional_id = transaction.map(|it| it.id.clone());
         let batch = KafkaBatch { producer, is_transactional: producer.is_some(), ..KafkaBatch::of(records) };
+        self.send_until(topic, &batch, transactional_id, code)
+    }
+
+    fn send_until(
+        &self,
+        topic: &str,
+        batch: &KafkaBatch,
+        transactional_id: Option<String>,
+        code: ErrorCode,
+    ) -> Option<PartitionProduceResponse> {
         let partition_data = vec![PartitionProduceData { index: 0, records: Some(batch.encode().into()) }];
         let topic_data = vec![TopicProduceData { name: topic.to_owned(), partition_data }];
         let request = ProduceRequest { transactional_id, acks: -1, timeout_ms: 10_000, topic_data };

@@ -7,11 +7,11 @@
 mod abandoning;
 mod confirming;
 mod copying;
-mod error_texts;
 mod filtered;
 mod finished;
 mod freeing;
 mod lags;
+mod leftovers;
 mod needed;
 mod queue_plan;
 mod queues;
@@ -39,9 +39,9 @@ use tokio::time::{Instant, timeout};
 
 use self::abandoning::DeletedSearch;
 use self::confirming::Confirmation;
-use self::error_texts::ErrorSearch;
 use self::filtered::FilterSearch;
 use self::finished::RecentlyUnfinished;
+use self::leftovers::LeftoverSearch;
 use self::needed::DelayedSearch;
 use self::usage::LaneSearch;
 use super::engine::Blocker;
@@ -81,7 +81,7 @@ struct CleanupState {
     unwanted: BTreeMap<SubscriptionId, FilterSearch>,
     confirmation: Option<Confirmation>,
     deleted_search: Option<Box<DeletedSearch>>,
-    error_search: Option<ErrorSearch>,
+    leftover_search: Option<LeftoverSearch>,
     recently_unfinished: RecentlyUnfinished,
     /// The subscription in which redrives mark the dead letters that they have sent again. It is no consumer, so its
     /// deletion abandons no job.

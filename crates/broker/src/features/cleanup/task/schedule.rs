@@ -14,7 +14,7 @@ use quorate_model::{NodeId, Offset, PartitionMachine};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
-use super::error_texts::SearchResult;
+use super::leftovers::SearchResult;
 use super::rewrite_plan::{LogFacts, RewritePlan, plan_rewrite};
 use super::{Cleaner, CleanupState, LedPartition};
 use crate::features::cleanup::engine::Blocker;
@@ -178,9 +178,9 @@ impl LedPartition<'_> {
         let waits_for_lag = rules.min_lag_ms > 0 && !self.has_rewrite_kinds();
         let mut plan = plan_rewrite(requests, fulfilled, log, state.skips_compaction || waits_for_lag);
 
-        // The error text of a removed message is a further reason for a rewrite, but finding one takes a long search.
+        // A leftover of a removed message is a further reason for a rewrite, but finding one takes a long search.
         if erases && !plan.needs_rewrite {
-            match self.search_error_texts(requests.erasure, state).await? {
+            match self.search_leftovers(requests.erasure, state).await? {
                 SearchResult::Unfinished => return Ok(()),
                 SearchResult::Found => plan.needs_rewrite = true,
                 SearchResult::NoneFor(erasure) => plan.requests.erasure = erasure,

@@ -1,8 +1,12 @@
-//! Lets an erasure remove the error texts of removed messages. A text often quotes its message.
+//! Lets an erasure remove the *leftovers* of removed messages:
 //!
-//! The leader drops such texts from the partition's state, because a rewrite would carry them into the new log's first
-//! checkpoint. It also searches the stored log for them: a text is in a later entry than its message, so it can stay
-//! when the message's log segment is removed.
+//! - their error texts, which often quote the message;
+//! - their copies in log entries that no reader gets: a publisher's retry, a refused append, a repeated import, and the
+//!   blocks of an aborted rewrite.
+//!
+//! A leftover is in another entry than its message, so it can stay when the message's log segment is removed. The
+//! leader therefore searches the stored log. It also drops the error texts from the partition's state, because a
+//! rewrite would carry them into the new log's first checkpoint.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,7 +17,7 @@ use quorate_model::partition::OffsetSet;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::partition::subscription::EndsStep;
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{Offset, PartitionMachine};
+use quorate_model::{Offset, PartitionCommand, PartitionMachine};
 use tokio::time::Instant;
 
 use super::{CleanupState, LedPartition};
@@ -22,25 +26,25 @@ use crate::platform::error::ApiError;
 /// The time for which a search reads the log in one period of the cleanup.
 const SEARCH_TIME_PER_PERIOD: Duration = Duration::from_millis(200);
 
-/// The progress of a search for the error texts of removed messages.
+/// The progress of a search for the leftovers of removed messages.
 #[derive(Clone)]
-pub(super) struct ErrorSearch {
+pub(super) struct LeftoverSearch {
     /// The erasure for which the search began. A newer erasure doesn't restart the search, which otherwise might never
     /// end.
     erasure: u64,
     /// The log entries that remain to be searched.
     indices: Range<u64>,
-    /// The search needn't read appends, which have no error texts. From this offset on, the offset index tells which of
-    /// the remaining entries are appends.
+    /// The search needn't read accepted appends, which have no leftovers. From this offset on, the offset index tells
+    /// which of the remaining entries are accepted appends.
     appends: Option<Offset>,
 }
 
 pub(super) enum SearchResult {
     /// The search continues in the next period.
     Unfinished,
-    /// The log or a checkpoint may hold such a text, so the erasure needs a rewrite.
+    /// The log or a checkpoint may hold a leftover, so the erasure needs a rewrite.
     Found,
-    /// The partition stores no text that the erasure with this number covers.
+    /// The partition stores no leftover that the erasure with this number covers.
     NoneFor(u64),
 }
 
@@ -63,9 +67,9 @@ impl LedPartition<'_> {
         self.propose(CleanupStep::Ends(EndsStep::DropErrors(removed))).await
     }
 
-    /// Begins or continues the search for the error texts of removed messages. Call it after a read barrier, and only
+    /// Begins or continues the search for the leftovers of removed messages. Call it after a read barrier, and only
     /// if the partition stores no deleted message.
-    pub(super) async fn search_error_texts(
+    pub(super) async fn search_leftovers(
         &self,
         erasure: u64,
         state: &mut CleanupState,
@@ -76,17 +80,17 @@ impl LedPartition<'_> {
         }
         let fulfilled = self.look(|machine| machine.rewrites().fulfilled.erasure);
         let end = self.look(PartitionMachine::last_index).map_or(0, |last| last + 1);
-        state.error_search.take_if(|search| search.erasure <= fulfilled);
-        let search = state.error_search.get_or_insert(ErrorSearch { erasure, indices: 0..end, appends: None });
+        state.leftover_search.take_if(|search| search.erasure <= fulfilled);
+        let search = state.leftover_search.get_or_insert(LeftoverSearch { erasure, indices: 0..end, appends: None });
 
         let result = self.continue_search(search).await.map_err(|error| ApiError::from_read(error, &self.label()))?;
         if !matches!(result, SearchResult::Unfinished) {
-            state.error_search = None;
+            state.leftover_search = None;
         }
         Ok(result)
     }
 
-    async fn continue_search(&self, search: &mut ErrorSearch) -> Result<SearchResult, ReadError> {
+    async fn continue_search(&self, search: &mut LeftoverSearch) -> Result<SearchResult, ReadError> {
         let began = Instant::now();
         while !search.indices.is_empty() {
             if began.elapsed() >= SEARCH_TIME_PER_PERIOD {
@@ -107,8 +111,8 @@ impl LedPartition<'_> {
         Ok(if is_found { SearchResult::Found } else { SearchResult::NoneFor(search.erasure) })
     }
 
-    /// Reads the next entries of a search. Returns whether one may hold the error text of a removed message.
-    async fn search_next_entries(&self, search: &mut ErrorSearch) -> Result<bool, ReadError> {
+    /// Reads the next entries of a search. Returns whether one may hold a leftover of a removed message.
+    async fn search_next_entries(&self, search: &mut LeftoverSearch) -> Result<bool, ReadError> {
         let first_stored = self.trimmed_index().map_or(0, |index| index + 1);
         search.indices.start = search.indices.start.max(first_stored).min(search.indices.end);
 
@@ -120,7 +124,19 @@ impl LedPartition<'_> {
 
         let records = self.group.records();
         let commands = records.commands(&mut search.indices, &mut search.appends, &open).await?;
-        Ok(commands.iter().any(|command| command.messages_with_errors().is_none_or(|set| self.has_removed(set))))
+        Ok(commands.into_iter().any(|command| self.may_hold_leftover(command)))
+    }
+
+    /// Whether a command may hold a leftover. The search passes only commands that it doesn't know as accepted appends.
+    fn may_hold_leftover(&self, command: PartitionCommand) -> bool {
+        if command.messages_with_errors().is_none_or(|messages| self.has_removed(messages)) {
+            return true;
+        }
+        match command.clone().into_block() {
+            Some(block) => self.has_removed(block.summary.runs().collect()),
+            // The batch of a retry or a refused append has no offsets, so it may repeat any removed message.
+            None => command.into_batch().is_some(),
+        }
     }
 
     /// The last log entry that replicas may purge.
