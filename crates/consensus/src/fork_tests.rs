@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_model::{MachineKind, NodeId};
+use quorate_model::{MachineKind, NodeId, Offset, PartitionCommand};
 use quorate_proto::internal::Comparison;
 use quorate_storage::{Completion, EntryId, EntryKind, RaftLog, TailCacheLimits};
 use tokio::time::timeout;
@@ -56,6 +56,13 @@ async fn compare(cluster: &Cluster, by: u64) -> Comparison {
     timeout(TEST_TIMEOUT, compared).await.expect("the replicas can't be compared")
 }
 
+/// Checks that the diverged copy of node 3 has the message `kept`.
+async fn assert_kept(cluster: &Cluster, kept: &str) {
+    let storage = cluster.storage_of(3);
+    let copy = RaftLog::open(storage, storage.diverged_copies()[0].id, TailCacheLimits::default()).await.unwrap();
+    assert!(copy.read(0..u64::MAX, u64::MAX).await.unwrap().iter().any(|entry| entry.body == append(kept)));
+}
+
 /// Waits until node 3 is rebuilt with the messages `expected`, and checks that the diverged copy of its old log has the
 /// message `kept`.
 async fn assert_rebuilt(cluster: &Cluster, expected: &[&str], kept: &str) {
@@ -67,8 +74,7 @@ async fn assert_rebuilt(cluster: &Cluster, expected: &[&str], kept: &str) {
         assert_eq!(contents(&cluster.group(node)).await, expected, "node {node}");
         assert_eq!(cluster.storage_of(node).diverged_copies().len(), usize::from(node == 3));
     }
-    let copy = RaftLog::open(storage, storage.diverged_copies()[0].id, TailCacheLimits::default()).await.unwrap();
-    assert!(copy.read(0..u64::MAX, u64::MAX).await.unwrap().iter().any(|entry| entry.body == append(kept)));
+    assert_kept(cluster, kept).await;
     assert_eq!(compare(cluster, 3).await.differing_node_ids, [0; 0]);
     assert!(!group.may_elect(Some(EntryId { term: 0, index: 0 })).await, "it votes for a log without its entries");
 }
@@ -99,6 +105,29 @@ async fn a_node_that_a_restore_did_not_wait_for_is_rebuilt_when_it_returns_with_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_a_restore_did_not_wait_for_keeps_its_log_even_if_the_others_have_purged_theirs() {
+    let mut cluster = restored(0, Some([NodeId::new(3)].into())).await;
+    for text in ["first", "second", "third"] {
+        publish(&cluster, text).await;
+    }
+    for command in [PartitionCommand::CloseSegment, PartitionCommand::TrimTo { offset: Offset::new(4) }] {
+        cluster.group(cluster.leader().await).propose(command.encode()).await.unwrap();
+    }
+    publish(&cluster, "afterwards").await;
+    eventually("the logs are purged", async || cluster.group(1).is_purged() && cluster.group(2).is_purged()).await;
+
+    cluster.start_node(3, 103).await;
+    let group = cluster.group(3);
+    let storage = cluster.storage_of(3);
+    eventually("node 3 is rebuilt", async || !storage.diverged_copies().is_empty() && !group.differs()).await;
+    wait_until_end(&group, 5).await;
+
+    assert_eq!(contents(&group).await, ["afterwards"]);
+    assert_eq!(storage.diverged_copies().len(), 1);
+    assert_kept(&cluster, "newer").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_follower_does_not_confirm_entries_that_differ_from_its_committed_ones() {
     let mut cluster = restored(0, None).await;
     publish(&cluster, "afterwards").await;
@@ -125,7 +154,7 @@ async fn a_follower_does_not_continue_after_an_entry_with_the_same_id_and_other_
     publish(&cluster, "first").await;
     forge_first_message(&mut cluster).await;
     // The rebuild changes the term, so the outcome may be unknown.
-    let _ = cluster.group(cluster.leader().await).propose(quorate_model::PartitionCommand::CloseSegment.encode()).await;
+    let _ = cluster.group(cluster.leader().await).propose(PartitionCommand::CloseSegment.encode()).await;
     assert_rebuilt(&cluster, &["first"], "forged").await;
 }
 

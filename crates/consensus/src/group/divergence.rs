@@ -15,6 +15,7 @@ use quorate_proto::internal::{ComparisonResult, DigestLog, envelope::Body};
 use quorate_storage::{EntryId, EntryKind, RaftLog};
 use tokio::time::timeout;
 
+use super::voting::SKIPPED_TERMS;
 use super::{RaftGroup, Running};
 use crate::codec;
 use crate::comparison::digest;
@@ -101,6 +102,37 @@ impl RaftGroup {
         }
         running.checked_term.store(vote.leader_id.term, Ordering::Relaxed);
         Ok(end)
+    }
+
+    /// Like [`RaftGroup::check_append`], for a leader's snapshot that ends with the entry `last`.
+    ///
+    /// A snapshot from beyond this replica's log has no entry to compare, and would replace a forked log unnoticed. A
+    /// fork is likely if the group has skipped terms since this log's end, because it does that when it goes on without
+    /// a voter after a restore. The replica then counts as diverged, so that its log is kept.
+    pub(crate) async fn check_snapshot(
+        &self,
+        running: &Running,
+        vote: Vote,
+        last: Option<LogId>,
+    ) -> Result<(), &'static str> {
+        let committed = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: last };
+        self.check_append(running, &committed, None).await?;
+
+        // A replica that is being rebuilt has only entries that it has copied from the leader since it diverged.
+        let Some(last) = last.filter(|_| !running.is_rebuilding()) else { return Ok(()) };
+        let has_missed_restore = move |state: &RaftState<Types>| {
+            let missed_terms =
+                state.log_ids.last().map_or(0, |id| last.leader_id.term.saturating_sub(id.leader_id.term));
+            state.local_committed().is_some() && missed_terms >= SKIPPED_TERMS
+        };
+        if !running.raft.with_raft_state(has_missed_restore).await.map_err(|_| STOPPED)? {
+            return Ok(());
+        }
+
+        let required = EntryId { term: vote.leader_id.term, index: last.index };
+        let why = "the group was restored without this replica, and has purged the entries to compare it with";
+        self.stop_diverged(running, Some(required), why).await;
+        Err(STOPPED)
     }
 
     /// Whether a majority of the voters has the same entry `index` as this replica, while the leader has another. If

@@ -30,7 +30,7 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// After a restore, the operator may *waive* a voter's node, so that elections don't wait for it. An election that goes
 /// ahead without such a voter skips at least this many terms. If that voter returns, its log then never counts as
 /// newer.
-const SKIPPED_TERMS: u64 = 10_000;
+pub(super) const SKIPPED_TERMS: u64 = 10_000;
 
 /// A start on restored data: each group's first election waits for all voters (docs/design/recovery.md).
 pub(crate) struct Restore {

@@ -102,9 +102,7 @@ async fn try_answer(group: &RaftGroup, request: Body) -> Result<Body, String> {
                 last_log_id: snapshot.last_log_id.map(codec::wire_to_log_id),
                 last_membership: codec::stored_membership_from_bytes(&snapshot.membership).map_err(text)?,
             };
-            let committed =
-                AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: meta.last_log_id };
-            Box::pin(group.check_append(&running, &committed, None)).await?;
+            Box::pin(group.check_snapshot(&running, vote, meta.last_log_id)).await?;
 
             let snapshot = Snapshot { meta, snapshot: snapshot.data };
             let vote = running.install(vote, snapshot).await?;
