@@ -198,7 +198,8 @@ pub const UNPINNING_LEVEL: u32 = 5;
 pub const PARTITIONS_TIME_LEVEL: u32 = 5;
 
 /// From this feature level on, a subscription records for which settled messages the outcome is unknown. Deleting a
-/// subscription also marks the jobs of a queue that it leaves unfinished as abandoned.
+/// subscription also marks the jobs of a queue that it leaves unfinished as abandoned, and a new subscription doesn't
+/// count the settled messages as lost that were freed during its creation.
 pub const ENDS_LEVEL: u32 = 6;
 
 /// From this feature level on, replicas repeat the recent losses of filtered subscriptions to each other. An older node
@@ -336,7 +337,8 @@ tags! {
     Schedules = 67 since SCHEDULES_LEVEL;
     /// A deletion that the partition remembers after a trim, encoded like [`Tag::Delete`].
     DeleteTracked = 68 since TRIMMED_DELETIONS_LEVEL;
-    /// A step about how the delivery of messages has ended, encoded like [`Tag::Cleanup`].
+    /// A step about how the delivery of messages has ended, or a trim that no later subscription counts as a loss. It
+    /// is encoded like [`Tag::Cleanup`].
     Ends = 69 since ENDS_LEVEL;
     /// As [`Tag::Schedules`], followed by the details of the progress.
     SchedulesWithDetails = 75 since SCHEDULE_DETAILS_LEVEL;

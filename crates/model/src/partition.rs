@@ -37,6 +37,7 @@ pub mod subscription;
 pub mod tier;
 pub mod trace;
 mod trimmed_deletions;
+mod unpromised;
 
 use serde::{Deserialize, Serialize};
 
@@ -271,7 +272,7 @@ impl PartitionMachine {
             PartitionCommand::BeginSubscription { subscription, start, counts_removed } => {
                 let changes = self.skip(index);
                 let log_start = self.first_offset();
-                let start = if counts_removed { start } else { start.max(log_start) };
+                let start = if counts_removed { self.promised_start(start) } else { start.max(log_start) };
                 subscription_reply(Ok(self.subscriptions.begin(subscription, start, log_start)), changes)
             }
             PartitionCommand::EndSubscription { subscription } => {

@@ -12,6 +12,8 @@ mod schedules;
 mod tier;
 #[path = "rewrites/trimmed_deletions.rs"]
 mod trimmed_deletions;
+#[path = "rewrites/unpromised.rs"]
+mod unpromised;
 
 use std::ops::Range;
 

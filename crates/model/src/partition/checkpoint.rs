@@ -43,7 +43,7 @@ impl PartitionMachine {
 
     fn format(&self) -> Format {
         let subscriptions = &self.subscriptions;
-        if subscriptions.has_ends() || !self.abandoned().is_empty() || !self.parts.schedule_details.is_empty() {
+        if subscriptions.has_ends() || !self.abandoned().is_empty() || self.parts.need_level_6() {
             WITH_ENDS
         } else if self.parts.need_level_5()
             || !subscriptions.skipped().is_empty()

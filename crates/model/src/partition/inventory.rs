@@ -37,4 +37,5 @@ classify!(Parts {
     schedules: Schedules,
     schedule_details: Schedules,
     trimmed_deletions: Deletions,
+    unpromised: Statistics,
 });

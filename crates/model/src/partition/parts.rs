@@ -68,11 +68,18 @@ parts! {
     12 => trimmed_deletions: Option<super::trimmed_deletions::TrimmedDeletions>;
     /// The details of the schedules' progress.
     15 => schedule_details: super::schedules::DetailsBySchedule;
+    /// The offsets that the last trims of settled messages have freed, without another removal between those trims.
+    16 => unpromised: Option<std::ops::Range<crate::ids::Offset>>;
 }
 
 impl Parts {
     pub(super) fn is_unused(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Whether a part is used that feature level 5 doesn't know.
+    pub(super) fn need_level_6(&self) -> bool {
+        !self.schedule_details.is_empty() || self.unpromised.is_some()
     }
 
     /// Whether a part is used that feature level 4 doesn't know.

@@ -80,6 +80,14 @@ pub enum CleanupStep {
     TrackStaged,
     /// Change the record of how messages have ended.
     Ends(super::subscription::EndsStep),
+    /// Like [`CleanupStep::TrimSettled`], but a subscription that begins later doesn't count the removed messages as
+    /// lost. The leader must first have checked that no subscription in the newest cluster map needs them.
+    TrimUnpromised {
+        /// As in [`CleanupStep::TrimSettled`].
+        offset: Offset,
+        /// As in [`CleanupStep::TrimSettled`].
+        seeks: u64,
+    },
 }
 
 impl CleanupStep {
@@ -88,7 +96,7 @@ impl CleanupStep {
             Self::Jobs(_) => Tag::Jobs,
             Self::Kind(_) => Tag::RewriteKind,
             Self::TrackStaged => Tag::TrackStaged,
-            Self::Ends(_) => Tag::Ends,
+            Self::Ends(_) | Self::TrimUnpromised { .. } => Tag::Ends,
             _ => Tag::Cleanup,
         }
     }

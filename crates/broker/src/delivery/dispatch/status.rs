@@ -329,6 +329,6 @@ fn look<T>(
 ) -> Option<T> {
     group.look(|machine| match machine.subscriptions().get(subscription) {
         Some(state) => at(machine, state),
-        None => at(machine, &SubscriptionState::begun(start, machine.first_offset())),
+        None => at(machine, &machine.initial_state(start)),
     })
 }

@@ -156,8 +156,7 @@ impl Counters {
                 for subscription in map.subscriptions_of(partition.topic) {
                     let start = subscription.start_of(partition.index);
                     let tally = machine.subscriptions().get(subscription.id).map(SubscriptionState::tally);
-                    let tally =
-                        tally.unwrap_or_else(|| SubscriptionState::begun(start, machine.first_offset()).tally());
+                    let tally = tally.unwrap_or_else(|| machine.initial_state(start).tally());
                     lost.insert((group.id(), subscription.id), tally.lost);
                     let acknowledged = tally.acknowledged;
                     let dead_lettered = tally.dead_lettered;

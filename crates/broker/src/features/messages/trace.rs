@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_consensus::{RaftGroup, ReadError};
 use quorate_model::access::Permission;
 use quorate_model::level::TRACE_LEVEL;
-use quorate_model::partition::subscription::{Lane, LanePosition, Position, SubscriptionState};
+use quorate_model::partition::subscription::{Lane, LanePosition, Position};
 use quorate_model::partition::trace::{Event, History};
 use quorate_model::period::duration_text;
 use quorate_model::{Executed, IndexBlock, Offset, PartitionMachine, Reason, Record, SubscriptionInfo};
@@ -172,7 +172,7 @@ impl Tracer<'_> {
 
     /// The message's state in one subscription according to the state machine, and a history that has no events yet.
     fn present(&self, machine: &PartitionMachine, info: &SubscriptionInfo, position: Position) -> (History, State) {
-        let unbegun = SubscriptionState::begun(info.start_of(self.partition.id.index), machine.first_offset());
+        let unbegun = machine.initial_state(info.start_of(self.partition.id.index));
         let now = machine.subscriptions().get(info.id).unwrap_or(&unbegun);
         let now_ms = self.session.cluster.env.wall_clock_ms();
         let state = match now.retries().get(&position) {

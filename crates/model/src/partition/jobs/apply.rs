@@ -155,6 +155,7 @@ impl PartitionMachine {
 
     pub(in crate::partition) fn begin_recorded(&mut self, begin: BeginRecorded) -> SubscriptionChanged {
         let BeginRecorded { subscription, start, takes_unhandled } = begin;
+        let start = self.promised_start(start);
         self.record_handled();
         let is_new = self.subscriptions.get(subscription).is_none() && !is_planted(Bug::DefaultStartIsLatest);
         let Some(mut skipped) = takes_unhandled.filter(|_| is_new).and_then(|it| self.handled_before(start, &it))

@@ -33,6 +33,7 @@ impl PartitionMachine {
 
         let more = match step {
             CleanupStep::TrimSettled { offset, seeks } => self.trim_settled(offset, seeks),
+            CleanupStep::TrimUnpromised { offset, seeks } => self.trim_unpromised(offset, seeks),
             CleanupStep::Begin(purpose) if running.is_none() => Some(self.begin_rewrite(index, purpose)),
             CleanupStep::Copy { generation, block } if running == Some(generation) => self.add_copies(index, block),
             CleanupStep::Finish { generation, time_ms, tombstones, lost }
@@ -80,7 +81,7 @@ impl PartitionMachine {
         self.force_segment_boundary(index)
     }
 
-    fn trim_settled(&mut self, offset: Offset, seeks: u64) -> Option<Vec<Change>> {
+    pub(in crate::partition) fn trim_settled(&mut self, offset: Offset, seeks: u64) -> Option<Vec<Change>> {
         let mut states = self.subscriptions.states().values();
         // A message may have become a dead letter since the leader found it settled. It must stay in the log until the
         // dead letter is published.

@@ -135,7 +135,7 @@ impl PartitionMachine {
     /// says whether the filter `matches` the message.
     pub fn fate(&self, subscription: SubscriptionId, start: Offset, position: Position, matches: bool) -> Fate {
         let offset = position.offset();
-        let unbegun = SubscriptionState::begun(start, self.first_offset());
+        let unbegun = self.initial_state(start);
         let state = self.subscriptions.get(subscription).unwrap_or(&unbegun);
         let no_outcomes = Outcomes::default();
         let outcomes = state.outcomes.as_deref().unwrap_or(&no_outcomes);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_consensus::{Counted, Exempt};
+use quorate_model::level::ENDS_LEVEL;
 use quorate_model::limits::LOG_SEGMENTS_PER_LIMIT;
 use quorate_model::meta::unhandled::Unhandled;
 use quorate_model::partition::OffsetSet;
@@ -140,7 +141,7 @@ impl LedPartition<'_> {
         {
             self.begin_subscriptions_before_trim(offset).await?;
             self.announce_removal(offset).await?;
-            self.propose(CleanupStep::TrimSettled { offset, seeks }).await?;
+            self.propose(self.trim_step(offset, seeks)).await?;
             debug!(partition = self.label(), log_start = %offset, "settled messages are freed");
         }
         Ok(())
@@ -166,9 +167,19 @@ impl LedPartition<'_> {
         if let Some(offset) = self.look(|machine| machine.retained().last_end_before(free, until_ms))
             && self.with_newest_map().await.is_some_and(|newest| has_only_marks(&newest))
         {
-            self.propose(CleanupStep::TrimSettled { offset, seeks }).await?;
+            self.propose(self.trim_step(offset, seeks)).await?;
         }
         Ok(())
+    }
+
+    /// The step that frees the messages before `offset`, which no subscription in the newest map needs. The map of a
+    /// copy may still lack a subscription of its source, so that subscription must count the messages as lost.
+    fn trim_step(&self, offset: Offset, seeks: u64) -> CleanupStep {
+        if self.cluster.router.groups().level() >= ENDS_LEVEL && !self.is_copy() {
+            CleanupStep::TrimUnpromised { offset, seeks }
+        } else {
+            CleanupStep::TrimSettled { offset, seeks }
+        }
     }
 
     /// Returns this partition with a cluster map that has every change acknowledged so far; `None` if the metadata
