@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::{
-    DeadLetterPolicy, Message, Retention, SubscriptionSpec, TopicSpec, Topics, Unhandled, UnhandledStatus,
+    DeadLetterPolicy, Message, Retention, SubscriptionSpec, TopicSpec, TopicUpdate, Topics, Unhandled, UnhandledStatus,
 };
 use tokio::time::sleep;
 
@@ -174,5 +174,40 @@ fn a_dead_letter_can_be_redriven_for_an_hour_after_its_failure_and_its_removal_i
         sleep(5 * SECOND).await;
         set_clocks(&scenario, 9 * 24 * HOUR).await;
         unhandled_until(&scenario, "failed", (0, 1)).await;
+    });
+}
+
+/// Deletes one subscription just before `update` changes the topic, and another one just after it. Only the job that
+/// the second subscription has left unfinished may be reported.
+async fn delete_around_update(scenario: &Scenario, update: Topics) {
+    for name in ["workers", "earlier", "later"] {
+        subscribe(scenario, name, None).await;
+    }
+    scenario.publish("jobs", jobs(3)).await;
+    scenario.consume("workers", 3).await;
+    scenario.consume("earlier", 1).await;
+    scenario.consume("later", 2).await;
+
+    scenario.client.subscriptions().delete("earlier").await.unwrap();
+    update.update("jobs", TopicUpdate::default()).await.unwrap();
+    scenario.client.subscriptions().delete("later").await.unwrap();
+
+    sleep(5 * SECOND).await;
+    unhandled_until(scenario, "jobs", (1, 0)).await;
+}
+
+#[test]
+fn a_new_queue_abandons_only_the_jobs_of_subscriptions_that_are_deleted_afterwards() {
+    simulate(10, async |scenario| {
+        scenario.client.topics().create(limited(20)).await.unwrap();
+        delete_around_update(&scenario, scenario.client.topics().with_queue(true)).await;
+    });
+}
+
+#[test]
+fn a_queue_that_stops_dropping_jobs_abandons_only_those_of_subscriptions_that_are_deleted_afterwards() {
+    simulate(10, async |scenario| {
+        queues(&scenario, None).with_unhandled(Unhandled::Drop).create(limited(20)).await.unwrap();
+        delete_around_update(&scenario, scenario.client.topics().with_unhandled(Unhandled::Report)).await;
     });
 }

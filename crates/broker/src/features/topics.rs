@@ -2,4 +2,5 @@
 
 pub(crate) mod api;
 pub(crate) mod convert;
+mod deleted_subscriptions;
 pub(crate) mod options;

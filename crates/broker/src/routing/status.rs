@@ -3,7 +3,7 @@
 use futures::future::join_all;
 use quorate_consensus::RaftGroup;
 use quorate_model::meta::{Disk, Sizes};
-use quorate_model::{ClusterMap, GroupId, NodeId, Offset};
+use quorate_model::{ClusterMap, GroupId, NodeId, Offset, SubscriptionId};
 use quorate_proto::{internal as wire, v1};
 
 use super::cluster::Cluster;
@@ -123,11 +123,18 @@ pub(crate) fn offsets(group: &RaftGroup) -> wire::GetOffsetsResponse {
         deleted: now.deleted,
         removed_before_offset: Offset::get(now.removed_before),
         cleanup: None,
+        deleted_subscription_ids: Vec::new(),
     }
 }
 
-/// Like [`offsets`], with the status of the cleanup in a partition that this node leads.
+/// Like [`offsets`], with the status of the cleanup in a partition that this node leads, and with the deleted
+/// subscriptions whose state isn't removed yet.
 pub(crate) fn offsets_and_cleanup(cluster: &Cluster, group: &RaftGroup) -> wire::GetOffsetsResponse {
-    let cleanup = cluster.cleanup.of(group, &cluster.map.current(), cluster.env.wall_clock_ms());
-    wire::GetOffsetsResponse { cleanup, ..offsets(group) }
+    let map = cluster.map.current();
+    let cleanup = cluster.cleanup.of(group, &map, cluster.env.wall_clock_ms());
+    let deleted = group.look(|machine| {
+        let deleted = machine.subscriptions().ids().filter(|id| map.has_ended(*id));
+        Vec::from_iter(deleted.map(SubscriptionId::get))
+    });
+    wire::GetOffsetsResponse { cleanup, deleted_subscription_ids: deleted.unwrap_or_default(), ..offsets(group) }
 }

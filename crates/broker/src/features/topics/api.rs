@@ -254,6 +254,10 @@ impl Session {
             self.check_local_retention(kafka, change.retention.unwrap_or(kept)).await?;
         }
 
+        if let Some((state, cleanup)) = map.topic(&topic.name).zip(change.cleanup) {
+            self.end_deleted_subscriptions(&map, state, cleanup, deadline).await;
+        }
+
         let (change, options) = change.into_stored(name);
         let command = TopicCommand::Update(TopicChange { request_id, etag, ..change }).with_options(options);
         let MetaReply::TopicUpdated { topic } = self.change(&command, deadline).await? else {

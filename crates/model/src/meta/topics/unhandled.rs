@@ -58,6 +58,11 @@ impl FromStr for Unhandled {
 }
 
 impl Cleanup {
+    /// Like [`ClusterMap::reports_abandoned`], but whatever the cluster's feature level is.
+    pub fn reports_abandoned(self) -> bool {
+        self.is_queue && self.unhandled != Unhandled::Drop
+    }
+
     /// For how long a queue keeps a job after it has reported that job as unhandled; `None`: forever.
     pub fn unhandled_ms(self) -> Option<u64> {
         match self.unhandled {
@@ -87,8 +92,7 @@ impl ClusterMap {
     /// Whether the jobs that a deleted subscription of this topic leaves unfinished are reported, even if another
     /// consumer has handled them.
     pub fn reports_abandoned(&self, topic: TopicId) -> bool {
-        let cleanup = self.cleanup(topic);
-        cleanup.is_queue && cleanup.unhandled != Unhandled::Drop && self.writable_level() >= ENDS_LEVEL
+        self.cleanup(topic).reports_abandoned() && self.writable_level() >= ENDS_LEVEL
     }
 
     /// The topics whose partitions record which messages were handled: queues, and the dead-letter topics of their
