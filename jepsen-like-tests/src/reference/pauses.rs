@@ -2,17 +2,12 @@
 //!
 //! A pause can hide a fault that loses jobs. So each pause is limited to the states that need it.
 
-use std::time::Duration;
-
 use tokio::time::sleep;
 
 use super::mismatch::Mismatch;
 use super::model::{Model, Rejection};
 use super::operations::{Action, Consumer, CopyMethod, Filter, Name, Step, TopicName};
 use super::run::{NOTICE_TIME, Run};
-
-/// The time after which a partition has forgotten a deleted subscription.
-const DELETION_TIME: Duration = Duration::from_secs(11);
 
 fn has_handled_message(model: &Model, topic: TopicName) -> bool {
     model.topics.get(&topic).is_some_and(|topic| topic.messages.values().any(|message| message.is_handled))
@@ -75,12 +70,6 @@ impl Run {
                 if is_queue && has_handled(&self.model) && !self.overtakes_letters(step) =>
             {
                 sleep(NOTICE_TIME).await;
-            }
-            // A queue would take a subscription that was deleted just before as one of its own.
-            Step::UpdateTopic { change, .. }
-                if (change.queue == Some(true) || change.unhandled.is_some()) && has_handled(&self.model) =>
-            {
-                sleep(DELETION_TIME).await;
             }
             // The model counts on a queue's record of its jobs, which the cleanup begins within a second.
             Step::UpdateTopic { topic, change }
