@@ -232,10 +232,14 @@ impl Run {
             sleep(NOTICE_TIME).await;
         }
 
-        // A deletion or a cancel finds nothing if the cleanup has just removed its message. That removal is judged.
-        if let Reply::Answer(answer @ (Answer::Deleted(0) | Answer::Cancelled(false))) = reply
-            && expected != Ok(answer)
-        {
+        // A deletion, a cancel or a seek finds nothing if the cleanup has just removed its message. That removal is
+        // judged.
+        let has_found_nothing = match &reply {
+            Reply::Answer(answer @ (Answer::Deleted(0) | Answer::Cancelled(false))) => expected != Ok(*answer),
+            Reply::Refused { reason, .. } => reason == "OFFSET_OUT_OF_RANGE",
+            _ => false,
+        };
+        if has_found_nothing {
             let before = self.model.clone();
             let observed = self.observe(&Vec::from_iter(step.topic(&before))).await;
             observed.map_err(|mismatch| mismatch.with_remark("after a step has found nothing"))?;
