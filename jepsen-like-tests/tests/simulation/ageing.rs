@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_client::{Bus, Message, Retention, SagaStatus, TopicUpdate, step};
+use quorate_client::{Bus, Message, NodeId, Retention, SagaStatus, TopicSpec, TopicUpdate, step};
 use quorate_jepsen::world::sim::SimWorld;
 use tokio::time::sleep;
 
@@ -33,6 +33,18 @@ async fn work(scenario: &Scenario, bus: &Bus, round: i64) {
     }
 }
 
+/// The heap of about 20 MB still grows by 6 % between the compared months, because this load fills none of the
+/// following:
+///
+/// | growth | part | limit |
+/// |---|---|---|
+/// | 70 % | the cache of decoded batches | 2 MiB for each reader of a partition |
+/// | 10 % | the simulated disks, and the newest log entries in memory | the next trim of the log |
+/// | 5 % | the nodes' history of activity | one hour, which clock jumps don't shorten |
+/// | 5 % | the ids of requests that have created or deleted a resource | 10,000 for each kind of resource |
+/// | 5 % | HTTP/2's tables of headers, and the buffers that they refer to | a fixed size for each connection |
+///
+/// The id of each deleted replica stays until its node restarts, as `docs/reference/limits.md` says.
 #[test]
 fn state_memory_and_work_after_twelve_months_are_those_after_two() {
     simulate(20, async |scenario| {
@@ -61,12 +73,33 @@ fn state_memory_and_work_after_twelve_months_are_those_after_two() {
         bus.stop().await;
         println!("state, disk, heap and disk operations by month: {months:?}");
         // The disk also has that list, and the metadata's log, which is still too short for its first trim.
-        // The heap has the nodes' history of activity, which grows during the first hour of simulated time.
-        let limits = [("state", 120), ("disk", 200), ("heap", 120), ("work", 120)];
+        let limits = [("state", 120), ("disk", 200), ("heap", 110), ("work", 120)];
         for (at, (what, percent)) in limits.into_iter().enumerate() {
             // Trims and checkpoints follow a cycle of two months.
             let [early, late] = [1, 10].map(|month| months[month][at].max(months[month + 1][at]));
             assert!(late * 100 <= early * percent, "the {what} has grown from {early} to {late}");
         }
+    });
+}
+
+#[test]
+fn the_counters_of_a_deleted_topic_are_freed_although_nobody_reads_the_metrics() {
+    simulate(20, async |scenario| {
+        scenario.queue("brief", week()).await;
+        scenario.publish("brief", jobs(20)).await;
+        scenario.client.topics().delete("brief").await.unwrap();
+        sleep(15 * SECOND).await;
+
+        // The counters are kept by name, so a new topic would continue those that weren't freed.
+        scenario.client.topics().create(TopicSpec::named("brief")).await.unwrap();
+        scenario.publish("brief", jobs(1)).await;
+        let series = r#"quorate_topic_messages_in_total{topic="brief"} "#;
+        let mut published = 0;
+        for node in 1..=3 {
+            let metrics = scenario.client.cluster().metrics(NodeId::new(node)).await.unwrap().text;
+            let count = metrics.lines().find_map(|line| line.strip_prefix(series));
+            published += count.map_or(0, |count| count.parse::<u64>().unwrap());
+        }
+        assert_eq!(published, 1);
     });
 }

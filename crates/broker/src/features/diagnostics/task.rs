@@ -104,6 +104,7 @@ async fn take_sample(broker: &Broker, sampler: &mut Sampler) -> Next {
         activity.add_baseline(Baseline { metrics, end_offsets: now.end_offsets.clone() });
     }
 
+    broker.cluster.metrics.forget_deleted_topics(&broker.cluster.map.current());
     sample_disk(broker, time_ms);
     let filtered = now.add_losses(previous.as_ref(), &broker.cluster, backlogs);
     if let Some(previous) = previous.as_ref() {

@@ -114,6 +114,11 @@ impl Topics {
 }
 
 impl Metrics {
+    /// Frees the counters of deleted topics. Rendering does that too, but a node's metrics may never be read.
+    pub(crate) fn forget_deleted_topics(&self, map: &ClusterMap) {
+        self.topics.keep(|topic| map.topic(topic).is_some());
+    }
+
     /// Counts a batch that was appended to a topic. Not called for duplicates.
     pub(crate) fn topic_in(&self, topic: &str, batch: &BatchHeader) {
         let traffic = self.topics.of(topic);
