@@ -135,6 +135,9 @@ pub struct Timing {
     pub at_a_time: usize,
     /// How often each kind of a group is injected.
     pub rounds: usize,
+    /// Whether a fault of a partition's leader outlasts its duration until the partition has acknowledged a new
+    /// message. The old leader's return then can't hide a slow failover.
+    pub awaits_failover: bool,
 }
 
 /// Injects faults of the given kinds, one at a time.
@@ -173,6 +176,23 @@ struct Active<W> {
     fault: Box<dyn Fault<W>>,
     op: Op,
     until_ms: u64,
+    /// The index of the first event that [`Active::has_failed_over`] has yet to look at.
+    next_event: usize,
+}
+
+impl<W> Active<W> {
+    /// Whether the targeted partition has acknowledged a message that was published after the fault began. Each call
+    /// looks only at new events. Always true for a fault that targets no partition.
+    fn has_failed_over(&mut self, recorder: &Recorder) -> bool {
+        let Some(targeted) = self.fault.partition() else { return true };
+        let fault_op = self.op.number();
+        let mut is_acknowledged = false;
+        self.next_event = recorder.follow(self.next_event, |event| {
+            let is_targeted = matches!(event.action, Action::Publish { partition, .. } if partition == targeted);
+            is_acknowledged |= is_targeted && event.phase == Phase::Ok && event.op > fault_op;
+        });
+        is_acknowledged
+    }
 }
 
 impl<W: World> Nemesis<W> {
@@ -213,7 +233,8 @@ impl<W: World> Nemesis<W> {
         let is_over = match &mut self.active {
             None if now_ms >= self.next_ms && !self.kinds.is_empty() => return self.begin_fault(world),
             None => false,
-            Some(active) => now_ms >= active.until_ms || active.fault.advance(world)?,
+            Some(active) if now_ms < active.until_ms => active.fault.advance(world)?,
+            Some(active) => !self.timing.awaits_failover || active.has_failed_over(&self.recorder),
         };
         if is_over { self.end_fault(world) } else { Ok(()) }
     }
@@ -239,7 +260,7 @@ impl<W: World> Nemesis<W> {
             spares_majority,
         };
         let op = self.recorder.invoke("nemesis", action.clone());
-        self.active = Some(Active { kind, action, fault, op, until_ms });
+        self.active = Some(Active { kind, action, fault, op, until_ms, next_event: 0 });
         Ok(())
     }
 

@@ -5,6 +5,8 @@
 use std::path::Path;
 use std::process::Command;
 
+use quorate_jepsen::history::{Action, Event, History, Phase};
+
 fn chaos(arguments: &[&str]) -> (bool, String) {
     run("chaos", &[arguments, &["--verbose"]].concat())
 }
@@ -57,13 +59,25 @@ fn a_machine_whose_database_is_damaged_replaces_its_node_by_itself() {
 
 #[test]
 fn a_killed_leader_is_replaced_before_it_restarts() {
-    let (passed, printed) = run("failover", &["--kills", "1", "--only", "kill", "--seed", "1"]);
+    let directory = tempfile::tempdir().unwrap();
+    let histories = directory.path().to_str().unwrap();
+    let (passed, printed) = run("failover", &["--kills", "1", "--only", "kill", "--histories", histories]);
     let row = printed.lines().find(|line| line.starts_with("| kill-leader")).unwrap_or_default();
     let cells: Vec<&str> = row.split('|').map(str::trim).collect();
     let [_, _, "1", p50, p99, max, "pass", _] = cells[..] else { panic!("{printed}") };
-    let gap_ms: u64 = max.parse().unwrap();
-    // The node stays away for more than seven seconds with this seed.
-    assert!(passed && (1..5_000).contains(&gap_ms) && p50 == max && p99 == max, "{printed}");
+    assert!(passed && max.parse::<u64>().unwrap() > 0 && p50 == max && p99 == max, "{printed}");
+
+    // The fault's first event follows the kill, and its last event is the restart.
+    let text = std::fs::read_to_string(directory.path().join("kill-leader.jsonl")).unwrap();
+    let events = History::parse(&text).unwrap().events;
+    let is_restart = |event: &Event| event.phase == Phase::Ok && matches!(event.action, Action::Fault { .. });
+    let restart = events.iter().position(is_restart).unwrap();
+    let kill = events[restart].op;
+    let is_acknowledged = |event: &Event| event.phase == Phase::Ok && matches!(event.action, Action::Publish { .. });
+    assert!(
+        events[..restart].iter().any(|event| event.op > kill && is_acknowledged(event)),
+        "no message was published and acknowledged between the kill and the restart: {printed}"
+    );
 }
 
 #[test]

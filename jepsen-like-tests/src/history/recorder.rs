@@ -74,6 +74,13 @@ pub struct Op {
     process: String,
 }
 
+impl Op {
+    /// The operation's number in its events. An operation that begins later has a higher number.
+    pub(crate) fn number(&self) -> u64 {
+        self.number
+    }
+}
+
 impl Recorder {
     /// Everything recorded also goes into `trace`, and gets its time from there.
     #[must_use]

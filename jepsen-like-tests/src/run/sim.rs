@@ -13,6 +13,16 @@ use crate::workload::log::Load;
 use crate::workload::lulls::Lulls;
 use crate::world::sim::{Bucket, Scale, SimWorld};
 
+/// The timing of faults.
+const TIMING: Timing = Timing {
+    pause_ms: 100..=2_500,
+    quiet_one_in: 0,
+    quiet_ms: 0,
+    at_a_time: usize::MAX,
+    rounds: 1,
+    awaits_failover: false,
+};
+
 /// The parameters of a run. Equal options give equal runs.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -165,10 +175,9 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
     if is_upgraded {
         recorder.remark("world", Action::MixedVersions);
     }
-    let timing = Timing { pause_ms: 100..=2_500, quiet_one_in: 0, quiet_ms: 0, at_a_time: usize::MAX, rounds: 1 };
     let schedule = Schedule {
         kinds: options.faults.clone(),
-        timing,
+        timing: TIMING,
         seed: options.seed,
         seconds: options.seconds..=2 * options.seconds,
         times: 1,

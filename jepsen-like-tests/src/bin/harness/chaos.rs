@@ -88,7 +88,12 @@ const SECONDS_PER_KIND: u64 = 15;
 const NAMES_IN_TITLE: usize = 3;
 
 /// The timing of faults.
-const TIMING: Timing = Timing { pause_ms: 500..=4_000, quiet_one_in: 4, quiet_ms: 8_000, at_a_time: 3, rounds: 2 };
+const TIMING: Timing =
+    Timing { pause_ms: 500..=4_000, quiet_one_in: 4, quiet_ms: 8_000, at_a_time: 3, rounds: 2, awaits_failover: false };
+
+/// A run continues beyond `--duration` until every kind of fault has taken effect. That extra time is limited to the
+/// duration, but a short run gets this much: one replacement alone may take 30 s, and the other faults wait for it.
+const OVERTIME_SECONDS_MIN: u64 = 120;
 
 /// The failure detection timeout. It is twice the default, because all nodes share a few cores, and the loss of one
 /// slows the others.
@@ -182,7 +187,7 @@ fn plan(arguments: &Arguments, faults: Vec<Kind<RealWorld>>, logs: PathBuf) -> R
 
     let quorate = arguments.quorate.clone().map_or_else(quorate_beside_this_program, Ok)?;
     let large_bytes_min = if names.contains(&DAMAGED_ENTRIES) { LARGE_BYTES_TO_DAMAGE } else { 1 };
-    let seconds = duration..=2 * duration;
+    let seconds = duration..=duration + duration.max(OVERTIME_SECONDS_MIN);
     let schedule = Schedule { kinds: faults, timing: TIMING, seed, seconds, times: 1, skipped: BTreeSet::new() };
     let load = load(seed, job, arguments.load, arguments.large_bytes.max(large_bytes_min));
     let suspect_after_ms = SUSPECT_AFTER_MS;

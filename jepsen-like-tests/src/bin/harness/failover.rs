@@ -53,7 +53,8 @@ enum LeaderFault {
 }
 
 /// The pause lets the node catch up, and keeps the next fault out of the previous one's measurement.
-const TIMING: Timing = Timing { pause_ms: 6_000..=9_000, quiet_one_in: 0, quiet_ms: 0, at_a_time: 1, rounds: 1 };
+const TIMING: Timing =
+    Timing { pause_ms: 6_000..=9_000, quiet_one_in: 0, quiet_ms: 0, at_a_time: 1, rounds: 1, awaits_failover: true };
 
 /// Time limit for one fault to take effect. It needs about a quarter of this.
 const SECONDS_PER_FAULT: u64 = 60;
