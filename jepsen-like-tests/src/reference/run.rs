@@ -109,6 +109,10 @@ impl Run {
     async fn all_steps(&mut self, sequence: &Sequence) -> Result<(), Mismatch> {
         let hang = |step: &str| Mismatch::in_cluster("a step that doesn't end", step.to_owned());
         self.driver.await_leaders().await?;
+        if sequence.steps.iter().any(|step| matches!(step, Step::SetMode { .. })) {
+            self.driver.create_worker_key().await?;
+        }
+
         for step in &sequence.steps {
             self.report.steps_begun += 1;
             let outcome = timeout(STEP_TIME_MAX, self.step(*step)).await.map_err(|_| hang(&step.to_string()))??;

@@ -228,6 +228,7 @@ impl Driver {
         let source = self.sdk_client()?;
         let source_nodes = self.nodes();
         let topic_count = self.topic_names().await?.len();
+        let needs_worker_key = self.connection.worker_key.is_some();
         let access = self
             .world
             .order(SimWorld::add_cluster)
@@ -260,6 +261,11 @@ impl Driver {
             let restored = Box::pin(restore::restore(&store, &target, &options, warn)).await;
             format!("{:?} {}", restored.map_err(|error| failure("a restore that fails", error))?, warnings.borrow())
         };
+
+        // A copy lacks the keys of its source.
+        if needs_worker_key {
+            self.create_worker_key().await?;
+        }
         self.await_leaders().await?;
         self.find_handles().await?;
         Ok(Reply::Copied { names })

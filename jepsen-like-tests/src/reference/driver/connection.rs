@@ -63,6 +63,9 @@ pub(super) struct Connection {
     channel: Channel,
     /// Empty until a step needs access control.
     pub(super) keys: BTreeMap<Caller, String>,
+    /// The administrator's key, in a sequence that will need access control. Pulls and share sessions send it from the
+    /// start, because the broker counts the pulls with a key and those without one as two workers.
+    pub(super) worker_key: Option<String>,
     /// It is shared with the connections to later clusters.
     pub(super) usage: Rc<RefCell<Usage>>,
 }
@@ -78,7 +81,7 @@ fn channel_to(access: &Access) -> Channel {
 
 impl Connection {
     pub(super) fn new(access: Access, usage: Rc<RefCell<Usage>>) -> Self {
-        Self { channel: channel_to(&access), access, keys: BTreeMap::new(), usage }
+        Self { channel: channel_to(&access), access, keys: BTreeMap::new(), worker_key: None, usage }
     }
 
     /// Replaces the channel after a node's restart, so that no call fails on the old one.
@@ -106,15 +109,34 @@ impl Connection {
         rpc: &str,
         request: impl Message,
     ) -> Result<R, Refusal> {
-        let response = self.call_until_definite(caller, rpc, request.encode_to_vec().into()).await?;
+        self.call_with_key(self.key_of(caller), rpc, request).await
+    }
+
+    /// The key that a caller sends, once a step has needed access control.
+    pub(super) fn key_of(&self, caller: Caller) -> Option<&str> {
+        self.keys.get(&caller).map(String::as_str)
+    }
+
+    /// Calls an RPC that pulls messages, always as the same worker.
+    pub(super) async fn pull<R: Message + Default>(&self, rpc: &str, request: impl Message) -> Result<R, Refusal> {
+        self.call_with_key(self.worker_key.as_deref(), rpc, request).await
+    }
+
+    async fn call_with_key<R: Message + Default>(
+        &self,
+        key: Option<&str>,
+        rpc: &str,
+        request: impl Message,
+    ) -> Result<R, Refusal> {
+        let response = self.call_until_definite(key, rpc, request.encode_to_vec().into()).await?;
         R::decode(response).map_err(|error| Refusal::new("a malformed response", error))
     }
 
-    async fn call_until_definite(&self, caller: Caller, rpc: &str, request: Bytes) -> Result<Bytes, Refusal> {
+    async fn call_until_definite(&self, key: Option<&str>, rpc: &str, request: Bytes) -> Result<Bytes, Refusal> {
         let path = if rpc.contains('.') { format!("/{rpc}") } else { format!("/quorate.v1.{rpc}") };
         let began = Instant::now();
         loop {
-            match self.call_once(caller, &path, request.clone()).await.map_err(|status| Refusal::of(&status)) {
+            match self.call_once(key, &path, request.clone()).await.map_err(|status| Refusal::of(&status)) {
                 Ok(response) => {
                     self.usage.borrow_mut().note_rpc(&path, request);
                     return Ok(response);
@@ -127,8 +149,8 @@ impl Connection {
         }
     }
 
-    async fn call_once(&self, caller: Caller, path: &str, body: Bytes) -> Result<Bytes, Status> {
-        let (mut grpc, mut request, path) = self.prepare(caller, path, body).await?;
+    async fn call_once(&self, key: Option<&str>, path: &str, body: Bytes) -> Result<Bytes, Status> {
+        let (mut grpc, mut request, path) = self.prepare(key, path, body).await?;
         request.set_timeout(AGREEMENT_TIME);
         Ok(grpc.unary(request, path, RawCodec).await?.into_inner())
     }
@@ -140,7 +162,7 @@ impl Connection {
         requests: UnboundedReceiver<Bytes>,
     ) -> Result<Streaming<Bytes>, Refusal> {
         let opened = async {
-            let (mut grpc, request, path) = self.prepare(Caller::Admin, path, requests).await?;
+            let (mut grpc, request, path) = self.prepare(self.key_of(Caller::Admin), path, requests).await?;
             grpc.streaming(request, path, RawCodec).await
         };
         opened.await.map(Response::into_inner).map_err(|status| Refusal::of(&status))
@@ -148,13 +170,13 @@ impl Connection {
 
     async fn prepare<T>(
         &self,
-        caller: Caller,
+        key: Option<&str>,
         path: &str,
         body: T,
     ) -> Result<(Grpc<Channel>, Request<T>, PathAndQuery), Status> {
         let internal = |error: &dyn std::error::Error| Status::internal(error.to_string());
         let mut request = Request::new(body);
-        if let Some(key) = self.keys.get(&caller) {
+        if let Some(key) = key {
             let value = format!("Bearer {key}").parse().map_err(|error| internal(&error))?;
             request.metadata_mut().insert("authorization", value);
         }

@@ -123,7 +123,7 @@ impl Driver {
     async fn pull_natively(&mut self, name: Name, max_messages: u32) -> Result<Vec<Delivery>, Refusal> {
         let wait = Some(duration(PULL_WAIT_MS));
         let request = pb::PullRequest { subscription: name.to_string(), max_messages, wait, ..Default::default() };
-        let response: pb::PullResponse = self.connection.call("SubscriberService/Pull", request).await?;
+        let response: pb::PullResponse = self.connection.pull("SubscriberService/Pull", request).await?;
         Ok(self.keep_ack_ids(name, response.deliveries))
     }
 
@@ -150,7 +150,7 @@ impl Driver {
             return_immediately: true,
             max_messages: count.cast_signed(),
         };
-        let response: google::PullResponse = self.connection.call("google.pubsub.v1.Subscriber/Pull", request).await?;
+        let response: google::PullResponse = self.connection.pull("google.pubsub.v1.Subscriber/Pull", request).await?;
 
         let mut deliveries = Vec::new();
         for received in response.received_messages {

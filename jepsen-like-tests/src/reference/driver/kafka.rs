@@ -95,12 +95,16 @@ impl Driver {
 
     /// Connects to a node, or to the first one, as the administrator.
     async fn kafka_client(&self, node: Option<u64>) -> Result<Client<BoxIo>, Refusal> {
+        self.kafka_client_with_key(node, self.connection.key_of(Caller::Admin)).await
+    }
+
+    async fn kafka_client_with_key(&self, node: Option<u64>, key: Option<&str>) -> Result<Client<BoxIo>, Refusal> {
         let access = &self.connection.access;
         let position = access.nodes().iter().position(|known| Some(*known) == node).unwrap_or(0);
         let socket =
             access.connect(&access.servers()[position]).await.map_err(|error| Refusal::new("UNREACHABLE", error))?;
         let mut client = Client::new(socket);
-        if let Some(key) = self.connection.keys.get(&Caller::Admin) {
+        if let Some(key) = key {
             self.kafka_call(&mut client, 1, &SaslHandshakeRequest { mechanism: "PLAIN".to_owned() }).await?;
             let request = SaslAuthenticateRequest { auth_bytes: format!("\0admin\0{key}").into() };
             self.kafka_call(&mut client, 2, &request).await?;
@@ -173,7 +177,10 @@ impl Driver {
     async fn take_session(&mut self, name: Name, node: u64) -> Result<ShareSession, Refusal> {
         match self.share_sessions.remove(&(name, node)) {
             Some(session) => Ok(session),
-            None => Ok(ShareSession { client: self.kafka_client(Some(node)).await?, next_epoch: 0 }),
+            None => {
+                let client = self.kafka_client_with_key(Some(node), self.connection.worker_key.as_deref()).await?;
+                Ok(ShareSession { client, next_epoch: 0 })
+            }
         }
     }
 

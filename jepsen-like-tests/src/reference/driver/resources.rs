@@ -11,6 +11,7 @@ use super::connection::Refusal;
 use super::publishing::{message_of, timestamp};
 use super::push::url_of;
 use super::{DONE, Driver, Reply};
+use crate::reference::mismatch::Mismatch;
 use crate::reference::model::{Answer, BACKOFF_MS, Marker, Model, SCHEDULE_INTERVAL_MS, Subscription, TopicSettings};
 use crate::reference::operations::{
     Caller, Consumer, Filter, IntervalStart, LogEnd, MessageOptions, Name, Resource, Role, SubscriptionChange,
@@ -352,15 +353,30 @@ impl Driver {
             .await
     }
 
+    async fn create_key(&self, caller: Caller) -> Result<String, Refusal> {
+        let request = pb::CreateKeyRequest { name: caller.to_string(), ..Default::default() };
+        let created: pb::CreateKeyResponse = self.connection.call("AccessService/CreateKey", request).await?;
+        Ok(created.secret)
+    }
+
+    /// Creates the administrator's key before the first pull. Only pulls and share sessions send it before the mode
+    /// changes, so the resources that are created until then have no owner.
+    pub(crate) async fn create_worker_key(&mut self) -> Result<(), Mismatch> {
+        self.connection.worker_key = Some(self.create_key(Caller::Admin).await?);
+        Ok(())
+    }
+
     /// Creates the keys and the grants with which the model begins, unless the cluster has them already.
     async fn create_callers(&mut self) -> Result<(), Refusal> {
         if !self.connection.keys.is_empty() {
             return Ok(());
         }
         for caller in Caller::ALL.iter().copied() {
-            let request = pb::CreateKeyRequest { name: caller.to_string(), ..Default::default() };
-            let created: pb::CreateKeyResponse = self.connection.call("AccessService/CreateKey", request).await?;
-            self.connection.keys.insert(caller, created.secret);
+            let key = match &self.connection.worker_key {
+                Some(key) if caller == Caller::Admin => key.clone(),
+                _ => self.create_key(caller).await?,
+            };
+            self.connection.keys.insert(caller, key);
         }
         self.grant_role(Caller::Admin, "admin", "*").await?;
         self.grant_role(Caller::Team, "owner", "n-*").await?;
