@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::driver::{Log, Reply};
+use super::driver::{Driver, Log, Reply};
 use super::mismatch::Mismatch;
-use super::model::{Answer, Model, Partition, Place, Rejection};
-use super::operations::{Step, TopicName};
+use super::model::{Answer, Delivery, Model, Outcome, Partition, Place, Rejection};
+use super::operations::{Consumer, Name, Step, TopicName};
 
 /// The number of offsets that the driver tells each restore or promotion to skip. With the default estimate, an offset
 /// after a gap wouldn't show how many messages precede it.
@@ -118,5 +118,39 @@ pub(super) fn adopt_earlier_work(model: &mut Model, logs: &BTreeMap<TopicName, L
         removed.retain(|place| !log.contains_key(place));
         let adopted = model.adopt_removed(*topic, &removed);
         debug_assert_eq!(adopted, Ok(()), "the model refuses a removal that it allows");
+    }
+}
+
+/// Adopts the messages that have arrived during a pull, up to the last one that the pull has got in each partition.
+/// Later ones may have followed the pull, so they are left to the next look at the logs.
+pub(super) async fn adopt_late_arrivals(
+    model: &mut Model,
+    driver: &mut Driver,
+    name: Name,
+    deliveries: &[Delivery],
+) -> Result<(), Mismatch> {
+    if !deliveries.iter().any(|delivery| model.may_be_late_arrival(name, delivery.place)) {
+        return Ok(());
+    }
+
+    let mut logs = driver.read_logs(&Vec::from_iter(model.topics.keys().copied())).await?;
+    if let Some(log) = logs.get_mut(&model.subscriptions[&name].topic) {
+        log.retain(|place, _| {
+            deliveries.iter().any(|it| it.place.partition == place.partition && it.place.offset >= place.offset)
+        });
+    }
+    // A delivery of a message that this can't adopt is a mismatch, and the next look at the logs judges the rest.
+    let _ = adopt_appended(model, &logs);
+    Ok(())
+}
+
+/// The step as the driver has sent it. A stream gets credit only for the messages that the model has expected.
+pub(super) fn as_sent(model: &Model, step: Step, expected: Outcome) -> Step {
+    let is_stream = |name: Name| model.subscriptions.get(&name).is_some_and(|it| it.consumer == Consumer::Stream);
+    match (step, expected) {
+        (Step::Pull { name, count }, Ok(Answer::Delivered(credit))) if credit > 0 && is_stream(name) => {
+            Step::Pull { name, count: u32::try_from(credit).unwrap_or(count) }
+        }
+        _ => step,
     }
 }

@@ -4,6 +4,7 @@
 //!
 //! - The partition and the order of new messages, because keys are hashed and copies arrive in the background.
 //! - Whether a dead letter precedes a change of its subscription, because letters are published in the background.
+//! - Whether a pull gets a copy that has waited for a full queue, because the copy may arrive during the pull.
 //! - Which due message comes next, because only priorities and keys order deliveries.
 //! - When a removable message is removed, because the cleanup works in the background and on whole segments.
 //! - Whether an end is still shown, because the broker is unsure of it after a changed filter or a seek to a snapshot.
@@ -21,6 +22,7 @@
 //! left out. A rule rejects a step before it changes anything.
 
 mod access;
+mod arrivals;
 mod copies;
 mod deliveries;
 mod publishing;
@@ -134,7 +136,7 @@ impl Model {
 
     /// Applies a step, and returns the answer that the broker must give.
     pub(super) fn apply(&mut self, step: Step) -> Outcome {
-        if self.begins_doubtful_record(step) {
+        if self.begins_doubtful_record(step) || self.races_with_arrival(step) {
             return Err(Rejection::Unspecified);
         }
         let outcome = self.apply_rule(step);

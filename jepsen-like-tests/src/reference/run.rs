@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::adoption::{adopt_earlier_work, adopt_logs, adopt_unseen, apply_with_reply};
+use super::adoption::{adopt_earlier_work, adopt_late_arrivals, adopt_logs, adopt_unseen, apply_with_reply, as_sent};
 use super::driver::{Driver, Reply, simulate};
 use super::events::{Events, MessageStates};
 use super::known::KnownFaults;
@@ -235,6 +235,10 @@ impl Run {
         if overtakes {
             sleep(NOTICE_TIME).await;
         }
+        let step = as_sent(&self.model, step, expected);
+        if let (Step::Pull { name, .. }, Reply::Deliveries(deliveries)) = (step, &reply) {
+            adopt_late_arrivals(&mut self.model, &mut self.driver, name, deliveries).await?;
+        }
 
         // A deletion, a cancel or a seek finds nothing if the cleanup has just removed its message. That removal is
         // judged.
@@ -332,7 +336,14 @@ impl Run {
                 sleep(NOTICE_TIME).await;
                 continue;
             }
-            self.adopt_posts()?;
+            let posted = self.adopt_posts();
+            // A message can arrive and be posted while the logs are being read.
+            let is_late =
+                self.new_posts.front().is_some_and(|(name, it)| self.model.may_be_late_arrival(*name, it.place));
+            if is_late && began.elapsed() < AGREEMENT_TIME {
+                continue;
+            }
+            posted?;
             // A pull waits for the awaited copies, because it might get one that the model doesn't know yet.
             let awaits_copies = self.model.topics.keys().any(|topic| self.model.awaited_in(*topic).is_some());
             let to_pull = self.model.subscriptions.values().filter(|it| !awaits_copies && self.model.needs_pull(it));
@@ -450,6 +461,7 @@ impl Run {
         let Ok(Answer::Delivered(count)) = self.model.clone().apply(pull) else { return Ok(()) };
         self.note(format!("the driver pulls and releases {count} messages of {name}"));
         let deliveries = self.driver.pull_and_release(name, count).await?;
+        adopt_late_arrivals(&mut self.model, &mut self.driver, name, &deliveries).await?;
 
         let mut holding = self.model.clone();
         apply_with_reply(&mut holding, pull, &Reply::Deliveries(deliveries))?;

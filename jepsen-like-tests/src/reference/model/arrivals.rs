@@ -1,0 +1,53 @@
+//! The rules for routed copies, dead letters and occurrences that wait for a full queue.
+//!
+//! The model doesn't know the partition for which such a message waits. While only some partitions are full, the
+//! message may therefore arrive at any moment, and the run can't wait for it.
+
+use super::{Model, Place, Subscription};
+use crate::reference::operations::{Name, Step, TopicName};
+
+impl Model {
+    /// Whether messages wait for a queue in which some partitions are full and others have room.
+    fn may_receive_during_step(&self, name: TopicName) -> bool {
+        let has_room = |count: u32| (0..count).any(|partition| !self.is_full(name, partition));
+        self.may_receive(name)
+            && self.has_full_partition(name)
+            && self.topics.get(&name).is_some_and(|topic| has_room(topic.partition_count()))
+    }
+
+    /// Whether the result of a step depends on whether a waiting message arrives before or after it. A pull isn't
+    /// such a step, because its reply shows the order.
+    pub(super) fn races_with_arrival(&self, step: Step) -> bool {
+        let topic_of = |name: Name| self.subscriptions.get(&name).map(|subscription| subscription.topic);
+        let topic = match step {
+            Step::Publish { topic, .. } | Step::PublishOnce { topic } | Step::SetGroupOffsets { topic, .. } => {
+                Some(topic)
+            }
+            // Without a start, the only subscription of a queue gets the job in either order.
+            Step::CreateSubscription { topic, options, .. }
+                if options.start.is_some() || self.subscriptions_of(topic).next().is_some() =>
+            {
+                Some(topic)
+            }
+            Step::Seek { name, .. } => topic_of(name),
+            Step::UpdateSubscription { name, change } if change.filter.is_some() => topic_of(name),
+            Step::Pause { name } | Step::DeleteSubscription { name } => {
+                topic_of(name).filter(|_| self.subscriptions.get(&name).is_some_and(Subscription::runs_by_itself))
+            }
+            Step::Redrive { name } => {
+                self.subscriptions.get(&name).and_then(|it| it.dead_letters).map(|policy| policy.topic)
+            }
+            _ => None,
+        };
+        topic.is_some_and(|topic| self.may_receive_during_step(topic))
+    }
+
+    /// Whether a subscription's delivery may be of a message that has arrived since the last look at the logs.
+    pub(crate) fn may_be_late_arrival(&self, name: Name, place: Place) -> bool {
+        let topic = self.subscriptions.get(&name).and_then(|subscription| self.topics.get(&subscription.topic));
+        let partition = topic.and_then(|topic| topic.partitions.get(place.partition as usize));
+        // A message that arrives in another topic can be routed on to this one.
+        partition.is_some_and(|partition| place.offset >= partition.end_offset)
+            && self.topics.keys().any(|topic| self.may_receive(*topic))
+    }
+}
