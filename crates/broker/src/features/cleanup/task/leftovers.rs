@@ -17,7 +17,7 @@ use quorate_model::partition::OffsetSet;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::partition::subscription::EndsStep;
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{Offset, PartitionCommand, PartitionMachine};
+use quorate_model::{Offset, PartitionCommand};
 use tokio::time::Instant;
 
 use super::{CleanupState, LedPartition};
@@ -79,7 +79,9 @@ impl LedPartition<'_> {
             return Ok(SearchResult::NoneFor(erasure));
         }
         let fulfilled = self.look(|machine| machine.rewrites().fulfilled.erasure);
-        let end = self.look(PartitionMachine::last_index).map_or(0, |last| last + 1);
+        // The state machine can be ahead of the published progress, whose index block tells which appends were
+        // accepted. An append beyond that block would be mistaken for a retry.
+        let end = self.group.progress().borrow().applied_index.map_or(0, |last| last + 1);
         state.leftover_search.take_if(|search| search.erasure <= fulfilled);
         let search = state.leftover_search.get_or_insert(LeftoverSearch { erasure, indices: 0..end, appends: None });
 
