@@ -16,7 +16,7 @@
 //! | `model` | the specification |
 //! | `generator` | draws sequences, and selects those with rare situations |
 //! | `driver` | turns a step into calls of gRPC, Pub/Sub or Kafka, or into an event of the simulation |
-//! | `run` | applies each step to both, and waits for the broker's background work |
+//! | `run`, `calling` | apply each step to both, and wait for the broker's background work |
 //! | `adoption` | checks a reply or a log against the model, which then adopts the broker's choices |
 //! | `compare` | the audit of everything that the cluster shows |
 //! | `closing` | the steps at the end of every sequence, which work off all messages |
@@ -24,6 +24,7 @@
 //! | `surface` | the parts of the API, and which of them a sequence has used |
 
 mod adoption;
+mod calling;
 mod closing;
 mod compare;
 mod driver;

@@ -121,6 +121,19 @@ pub(super) fn adopt_earlier_work(model: &mut Model, logs: &BTreeMap<TopicName, L
     }
 }
 
+/// The cleanup may remove some of the removable messages just before a purge. The log is empty afterwards, so only the
+/// purge's `deleted_count` shows how many. A count that removable messages can't explain stays a mismatch.
+pub(super) fn adopt_removals_before_purge(
+    model: &mut Model,
+    name: TopicName,
+    deleted_count: u64,
+) -> Result<(), Mismatch> {
+    let stored_count = model.topics.get(&name).map_or(0, |topic| topic.messages.len());
+    let mut removed = model.removable(name);
+    removed.truncate(stored_count.saturating_sub(usize::try_from(deleted_count).unwrap_or(usize::MAX)));
+    model.adopt_removed(name, &removed)
+}
+
 /// Adopts the messages that have arrived during a pull, up to the last one that the pull has got in each partition.
 /// Later ones may have followed the pull, so they are left to the next look at the logs.
 pub(super) async fn adopt_late_arrivals(

@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::adoption::{adopt_earlier_work, adopt_late_arrivals, adopt_logs, adopt_unseen, apply_with_reply, as_sent};
+use super::adoption::{adopt_late_arrivals, adopt_logs, adopt_unseen, apply_with_reply};
 use super::driver::{Driver, Reply, simulate};
 use super::events::{Events, MessageStates};
 use super::known::KnownFaults;
@@ -226,54 +226,6 @@ impl Run {
             _ => return false,
         };
         self.model.subscriptions.get(&name).is_some_and(|it| !it.unsent_letters.is_empty() && !it.runs_by_itself())
-    }
-
-    /// Sends a step to the broker, and applies it to the model.
-    async fn call(&mut self, step: Step, expected: Outcome) -> Result<(), Mismatch> {
-        let overtakes = self.overtakes_letters(step);
-        let reply = self.driver.execute(step, &self.model, expected).await?;
-        if overtakes {
-            sleep(NOTICE_TIME).await;
-        }
-        let step = as_sent(&self.model, step, expected);
-        if let (Step::Pull { name, .. }, Reply::Deliveries(deliveries)) = (step, &reply) {
-            adopt_late_arrivals(&mut self.model, &mut self.driver, name, deliveries).await?;
-        }
-
-        // A deletion, a cancel or a seek finds nothing if the cleanup has just removed its message. That removal is
-        // judged.
-        let has_found_nothing = match &reply {
-            Reply::Answer(answer @ (Answer::Deleted(0) | Answer::Cancelled(false))) => expected != Ok(*answer),
-            Reply::Refused { reason, .. } => reason == "OFFSET_OUT_OF_RANGE",
-            _ => false,
-        };
-        if has_found_nothing {
-            let before = self.model.clone();
-            let observed = self.observe(&Vec::from_iter(step.topic(&before))).await;
-            observed.map_err(|mismatch| mismatch.with_remark("after a step has found nothing"))?;
-            if step.has_lost_target(&before, &self.model) {
-                return Ok(());
-            }
-        }
-
-        // Background work may have preceded the step or followed it. The reply tells which, where that matters.
-        let is_changing = |topic: &TopicName| overtakes || !self.model.removable(*topic).is_empty();
-        let topics = Vec::from_iter(self.model.topics.keys().copied().filter(is_changing));
-        let logs = self.driver.read_logs(&topics).await?;
-        let mut preceded = self.model.clone();
-        adopt_earlier_work(&mut preceded, &logs, overtakes);
-        // A removal would make a position name another message than the one that the driver has named.
-        let keeps_meaning = step.targets(&preceded) == step.targets(&self.model);
-        if keeps_meaning && apply_with_reply(&mut preceded, step, &reply).is_ok() {
-            self.model = preceded;
-        } else {
-            apply_with_reply(&mut self.model, step, &reply)?;
-        }
-
-        if let Reply::Copied { names } = reply {
-            self.judge(self.unnamed_senders(&names))?;
-        }
-        Ok(())
     }
 
     /// Waits until no due time is near, and tells the model the time.
