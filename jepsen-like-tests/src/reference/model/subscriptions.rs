@@ -91,6 +91,7 @@ impl Model {
             self.check_destinations(&subscription),
             self.check_room_for_subscription(),
         ])?;
+        unspecified_if(options.start.is_none() && self.start_depends_on_read_ahead(&subscription))?;
 
         subscription.removed_unwanted = self.topic(topic)?.partitions.iter().map(|it| it.deleted.len() as u64).sum();
         subscription.entries = self.first_entries(&subscription, options.start);
@@ -108,10 +109,7 @@ impl Model {
         let is_covered = self.is_covered(subscription.topic, subscription.filter);
         // A reported job that an older subscription hasn't reached is one that both filters exclude. The new
         // subscription doesn't get that job, even if its filter is widened later.
-        let is_left_to_older = |place: &Place| {
-            let mut older = self.subscriptions_of(subscription.topic).filter(|it| it.covers(subscription.filter));
-            older.any(|it| it.entries.get(place).is_some_and(|entry| !entry.is_settled()))
-        };
+        let is_left_to_older = |place: &Place| !self.older_with_unsettled(subscription, *place).is_empty();
         let entries = topic.messages.iter().map(|(place, message)| {
             let is_given = match start {
                 Some(end) => end == LogEnd::Earliest,
@@ -123,6 +121,23 @@ impl Model {
             (*place, Entry::new(if is_given { State::Open } else { State::Skipped(Skip::Start) }))
         });
         entries.collect()
+    }
+
+    /// The existing subscriptions that cover a new one, and that haven't settled the message at `place`.
+    fn older_with_unsettled(&self, new: &Subscription, place: Place) -> Vec<&Subscription> {
+        let older = self.subscriptions_of(new.topic).filter(|it| it.covers(new.filter));
+        older.filter(|it| it.entries.get(&place).is_some_and(|entry| !entry.is_settled())).collect()
+    }
+
+    /// Whether a reported job is left only to older subscriptions for which the leader may have read ahead. The broker
+    /// counts a job as reached once it is read, even if it is delayed, and then gives it to the new subscription.
+    fn start_depends_on_read_ahead(&self, new: &Subscription) -> bool {
+        let Some(topic) = self.topics.get(&new.topic) else { return false };
+        let mut reported = topic.messages.iter().filter(|(_, it)| it.reported_ms.is_some() && !it.is_handled);
+        reported.any(|(place, _)| {
+            let older = self.older_with_unsettled(new, *place);
+            !older.is_empty() && older.iter().all(|it| it.first_used_ms.is_some())
+        })
     }
 
     /// Whether a topic has a subscription with this filter or with none. A further one gets only the reported jobs.
