@@ -21,20 +21,25 @@ impl Subscription {
         self.filter == Filter::None || self.filter == filter
     }
 
-    /// Applies a change. The caller becomes the owner of each destination that the change adds.
-    fn change(&mut self, change: SubscriptionChange, owner_of: impl Fn(TopicName) -> Option<Caller>) {
+    /// Applies a change. The caller becomes the owner of each destination that the change adds. A topic to which the
+    /// subscription already publishes keeps its owner, who is the same for routed copies and for dead letters.
+    fn change(&mut self, change: SubscriptionChange, new_owner_of: impl Fn(TopicName) -> Option<Caller>) {
+        let old_route = self.route;
+        let old_policy = self.dead_letters;
+        let owner_of = |topic: TopicName| {
+            let of_route = old_route.filter(|old| old.to == topic).map(|old| old.owner);
+            let of_policy = old_policy.filter(|old| old.topic == topic).map(|old| old.owner);
+            of_route.or(of_policy).unwrap_or_else(|| new_owner_of(topic))
+        };
+
         self.filter = change.filter.unwrap_or(self.filter);
         self.has_backoff = change.backoff.unwrap_or(self.has_backoff);
         if let Some(to) = change.route_to {
-            let owner = self.route.filter(|old| old.to == to).map_or(owner_of(to), |old| old.owner);
-            self.route = Some(Route { to, transforms: change.transforms, owner });
+            self.route = Some(Route { to, transforms: change.transforms, owner: owner_of(to) });
         }
         if let Some(attempts) = change.attempts {
-            let old = self.dead_letters;
-            self.dead_letters = change.dead_letters.map(|topic| {
-                let owner = old.filter(|old| old.topic == topic).map_or(owner_of(topic), |old| old.owner);
-                DeadLetterPolicy { topic, attempts, owner }
-            });
+            self.dead_letters =
+                change.dead_letters.map(|topic| DeadLetterPolicy { topic, attempts, owner: owner_of(topic) });
         }
     }
 }
