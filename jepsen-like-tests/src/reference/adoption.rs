@@ -121,6 +121,28 @@ pub(super) fn adopt_earlier_work(model: &mut Model, logs: &BTreeMap<TopicName, L
     }
 }
 
+/// Lets each lost total have the value of either order of a step and the removals that were seen just after it. For
+/// example, a message beyond a limit is lost if it is removed before a seek skips it, but not if it is removed later.
+///
+/// `model` has adopted the removals before the step. `followed` has applied only the step.
+pub(super) fn allow_later_removals(model: &mut Model, mut followed: Model) {
+    for (name, topic) in &model.topics {
+        let stored = followed.topics.get(name).into_iter().flat_map(|it| it.messages.keys());
+        let removed = Vec::from_iter(stored.filter(|place| !topic.messages.contains_key(place)).copied());
+        // If the step protects one of the messages, the removals must have preceded it.
+        if removed.is_empty() || followed.adopt_removed(*name, &removed).is_err() {
+            continue;
+        }
+
+        for subscription in model.subscriptions.values_mut().filter(|it| it.topic == *name) {
+            let Some(other) = followed.subscriptions.get(&subscription.name) else { continue };
+            let most_lost = subscription.most_lost().max(other.most_lost());
+            subscription.totals.lost = subscription.totals.lost.min(other.totals.lost);
+            subscription.removed_unwanted = most_lost - subscription.totals.lost;
+        }
+    }
+}
+
 /// The cleanup may remove some of the removable messages just before a purge. The log is empty afterwards, so only the
 /// purge's `deleted_count` shows how many. A count that removable messages can't explain stays a mismatch.
 pub(super) fn adopt_removals_before_purge(

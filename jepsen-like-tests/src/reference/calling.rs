@@ -3,7 +3,8 @@
 use tokio::time::sleep;
 
 use super::adoption::{
-    adopt_earlier_work, adopt_late_arrivals, adopt_removals_before_purge, apply_with_reply, as_sent,
+    adopt_earlier_work, adopt_late_arrivals, adopt_removals_before_purge, allow_later_removals, apply_with_reply,
+    as_sent,
 };
 use super::driver::Reply;
 use super::mismatch::Mismatch;
@@ -44,22 +45,37 @@ impl Run {
             adopt_removals_before_purge(&mut self.model, topic, *count)?;
         }
 
-        // Background work may have preceded the step or followed it. The reply tells which, where that matters.
+        self.apply_beside_background_work(step, &reply, overtakes).await?;
+
+        if let Reply::Copied { names } = reply {
+            self.judge(self.unnamed_senders(&names))?;
+        }
+        Ok(())
+    }
+
+    /// Background work may have preceded the step or followed it. The reply tells which, where that matters.
+    async fn apply_beside_background_work(
+        &mut self,
+        step: Step,
+        reply: &Reply,
+        overtakes: bool,
+    ) -> Result<(), Mismatch> {
         let is_changing = |topic: &TopicName| overtakes || !self.model.removable(*topic).is_empty();
         let topics = Vec::from_iter(self.model.topics.keys().copied().filter(is_changing));
         let logs = self.driver.read_logs(&topics).await?;
         let mut preceded = self.model.clone();
         adopt_earlier_work(&mut preceded, &logs, overtakes);
+
         // A removal would make a position name another message than the one that the driver has named.
         let keeps_meaning = step.targets(&preceded) == step.targets(&self.model);
-        if keeps_meaning && apply_with_reply(&mut preceded, step, &reply).is_ok() {
-            self.model = preceded;
-        } else {
-            apply_with_reply(&mut self.model, step, &reply)?;
+        let applied = apply_with_reply(&mut self.model, step, reply);
+        if !keeps_meaning || apply_with_reply(&mut preceded, step, reply).is_err() {
+            return applied;
         }
 
-        if let Reply::Copied { names } = reply {
-            self.judge(self.unnamed_senders(&names))?;
+        let followed = std::mem::replace(&mut self.model, preceded);
+        if applied.is_ok() {
+            allow_later_removals(&mut self.model, followed);
         }
         Ok(())
     }

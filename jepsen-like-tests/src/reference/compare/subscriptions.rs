@@ -81,7 +81,7 @@ fn compare_sums(
     let failed: u64 = sum(|it| it.failed_total);
     let least_lost = totals.lost + totals.failed.saturating_sub(failed).min(totals.failed_or_lost);
     it.within("the failed total", totals.failed - totals.failed_or_lost, totals.failed, failed);
-    it.within("the lost total", least_lost, totals.lost + subscription.removed_unwanted, sum(|it| it.lost_total));
+    it.within("the lost total", least_lost, subscription.most_lost(), sum(|it| it.lost_total));
 }
 
 fn compare_partition(

@@ -27,6 +27,13 @@ impl Topic {
     }
 }
 
+impl Subscription {
+    /// The highest lost total that the broker may show.
+    pub(crate) fn most_lost(&self) -> u64 {
+        self.totals.lost + self.removed_unwanted
+    }
+}
+
 impl Model {
     pub(super) fn delete_message(&mut self, name: TopicName, position: usize) -> Outcome {
         let place = self.topics.get(&name).and_then(|topic| topic.place_at(position));

@@ -320,7 +320,8 @@ pub(crate) struct Subscription {
     /// time.
     pub(crate) snapshot: Option<(BTreeMap<Place, State>, u32)>,
     pub(crate) totals: Totals,
-    /// The removed messages that the subscription didn't want. The manual lets the broker count them as lost too.
+    /// The removed messages that the subscription didn't want, or wanted only on one side of a step that raced with
+    /// their removal. The manual lets the broker count them as lost too.
     pub(crate) removed_unwanted: u64,
 }
 
