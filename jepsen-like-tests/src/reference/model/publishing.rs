@@ -240,6 +240,7 @@ impl Model {
             failed_ms: None,
             last_removable_ms: None,
             reported_ms: None,
+            ended_report: None,
             owed_since_ms: None,
             last_owed_ms: None,
         };

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Answer, DAY_MS, HOUR_MS, MINUTE_MS, Marker, Message, Model, Outcome, Place, Rejection, Skip, State, StoredText,
-    Subscription, Topic, unspecified_if,
+    Answer, DAY_MS, EndedReport, HOUR_MS, MINUTE_MS, Marker, Message, Model, Outcome, Place, Rejection, Skip, State,
+    StoredText, Subscription, Topic, unspecified_if,
 };
 use crate::reference::mismatch::Mismatch;
 use crate::reference::operations::{TopicName, Unhandled};
@@ -31,6 +31,21 @@ impl Subscription {
     /// The highest lost total that the broker may show.
     pub(crate) fn most_lost(&self) -> u64 {
         self.totals.lost + self.removed_unwanted
+    }
+}
+
+impl Message {
+    /// Begins or ends the report of a job. The cleanup looks only from time to time, so it may miss a short break, as
+    /// when a new subscription gets the job and seeks past it at once. The earlier report then continues.
+    fn update_report(&mut self, is_left_over: bool, now_ms: u64) {
+        if is_left_over {
+            let earlier_ms = self.ended_report.take().map(|report| report.began_ms);
+            self.reported_ms = self.reported_ms.or(earlier_ms).or(Some(now_ms));
+        } else if let Some(began_ms) = self.reported_ms.take() {
+            self.ended_report = Some(EndedReport { began_ms, noticeable_ms: now_ms });
+        } else {
+            self.ended_report = self.ended_report.filter(|report| now_ms < report.noticeable_ms + REMOVAL_TIME_MS);
+        }
     }
 }
 
@@ -92,7 +107,7 @@ impl Model {
 
             let messages = self.topics.get_mut(&name).into_iter().flat_map(|topic| topic.messages.values_mut());
             for (message, is_left_over) in messages.zip(left_over) {
-                message.reported_ms = is_left_over.then(|| message.reported_ms.unwrap_or(self.now_ms));
+                message.update_report(is_left_over, self.now_ms);
             }
         }
     }
@@ -152,6 +167,10 @@ impl Model {
         for message in self.topics.values_mut().flat_map(|topic| topic.messages.values_mut()) {
             message.owed_since_ms = None;
             message.last_owed_ms = None;
+            // No report is withdrawn while the partition has no leader.
+            if let Some(report) = &mut message.ended_report {
+                report.noticeable_ms = self.now_ms;
+            }
         }
     }
 

@@ -119,12 +119,21 @@ pub(crate) struct Message {
     pub(crate) failed_ms: Option<u64>,
     /// When a change last ended the permission to remove the message. A removal may have been under way.
     pub(crate) last_removable_ms: Option<u64>,
-    /// Since when a queue reports the message as a job that no subscription takes.
+    /// The earliest time since which a queue may have reported the message as a job that no subscription takes.
     pub(crate) reported_ms: Option<u64>,
+    pub(crate) ended_report: Option<EndedReport>,
     /// Since when a queue's present leader has had the job as owed without a break.
     pub(crate) owed_since_ms: Option<u64>,
     /// The last time at which that leader's cleanup must have seen the job as owed.
     pub(crate) last_owed_ms: Option<u64>,
+}
+
+/// A report of a job whose reason has ended so recently that the queue's cleanup may not have withdrawn it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EndedReport {
+    pub(crate) began_ms: u64,
+    /// The time from which the cleanup has been able to withdraw the report.
+    pub(crate) noticeable_ms: u64,
 }
 
 /// The sender of a message that isn't in its topic yet.
