@@ -234,6 +234,7 @@ impl Model {
         self.fire_schedules();
         self.run_routes_and_pushes();
         self.review_unhandled();
+        self.review_lost_letters();
     }
 
     /// The times at which something changes by itself. The driver makes no call near one of them.

@@ -68,7 +68,12 @@ fn compare_sums(
     let unsent_letters = subscription.unsent_letters.len() as u64;
     it.count("the backlog", model.backlog(subscription).len() as u64, sum(|it| it.backlog_messages));
     it.count("the count in flight", subscription.held(None).len() as u64, sum(|it| it.in_flight_messages));
-    it.count("the count of unsent letters", unsent_letters, sum(|it| it.dead_letters_waiting));
+
+    // A lost letter behind an unsent one counts either as unsent or as lost.
+    let lost_letters = subscription.lost_letters.len() as u64;
+    let waiting: u64 = sum(|it| it.dead_letters_waiting);
+    let not_yet_lost = waiting.saturating_sub(unsent_letters).min(lost_letters);
+    it.within("the count of unsent letters", unsent_letters, unsent_letters + lost_letters, waiting);
 
     let totals = subscription.totals;
     it.count("the acknowledged total", totals.acknowledged, sum(|it| it.acknowledged_total));
@@ -79,9 +84,10 @@ fn compare_sums(
 
     // A message that was removed before its filter could fail must count as lost instead.
     let failed: u64 = sum(|it| it.failed_total);
+    let lost: u64 = sum(|it| it.lost_total);
     let least_lost = totals.lost + totals.failed.saturating_sub(failed).min(totals.failed_or_lost);
     it.within("the failed total", totals.failed - totals.failed_or_lost, totals.failed, failed);
-    it.within("the lost total", least_lost, subscription.most_lost(), sum(|it| it.lost_total));
+    it.within("the lost total", least_lost, subscription.most_lost(), lost + not_yet_lost);
 }
 
 fn compare_partition(

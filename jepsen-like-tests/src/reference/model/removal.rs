@@ -89,6 +89,13 @@ impl Model {
         }
     }
 
+    /// A partition works through its dead letters in order, so only an unsent one can delay the count of a lost one.
+    pub(super) fn review_lost_letters(&mut self) {
+        for Subscription { lost_letters, unsent_letters, .. } in self.subscriptions.values_mut() {
+            lost_letters.retain(|lost| unsent_letters.iter().any(|it| it.place.partition == lost.partition));
+        }
+    }
+
     pub(crate) fn is_owed(&self, name: TopicName, place: Place, message: &Message) -> bool {
         self.subscriptions_of(name).any(|subscription| subscription.owes(place, &message.content))
     }
@@ -368,7 +375,9 @@ impl Model {
             topic.has_removed_as_log |= !topic.settings.is_queue && topic.has_had_record;
             for subscription in self.subscriptions.values_mut().filter(|it| it.topic == name) {
                 let letters = subscription.unsent_letters.iter().filter(|letter| letter.place == place);
-                subscription.totals.lost += letters.count() as u64;
+                let letters = Vec::from_iter(letters.map(|letter| letter.place));
+                subscription.totals.lost += letters.len() as u64;
+                subscription.lost_letters.extend(letters);
                 let is_matched = subscription.filter.evaluate(&message.content) == Some(true);
                 match subscription.entries.get(&place).map(|entry| entry.state) {
                     Some(State::Open | State::Held) if is_matched => subscription.totals.lost += 1,

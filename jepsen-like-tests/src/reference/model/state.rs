@@ -325,6 +325,8 @@ pub(crate) struct Subscription {
     pub(crate) entries: BTreeMap<Place, Entry>,
     /// The dead letters that aren't in their topic yet, the oldest first.
     pub(crate) unsent_letters: Vec<LetterAttributes>,
+    /// The lost dead letters that the broker may still count as unsent, because another one waits in their partition.
+    pub(crate) lost_letters: Vec<Place>,
     /// The ends of the messages that were settled at the last snapshot, and the topic's number of partitions at that
     /// time.
     pub(crate) snapshot: Option<(BTreeMap<Place, State>, u32)>,

@@ -84,6 +84,7 @@ impl Model {
             first_used_ms: runs_by_itself.then_some(self.now_ms),
             entries: BTreeMap::new(),
             unsent_letters: Vec::new(),
+            lost_letters: Vec::new(),
             snapshot: None,
             totals: Totals::default(),
             removed_unwanted: 0,

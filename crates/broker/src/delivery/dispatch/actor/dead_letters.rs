@@ -45,14 +45,14 @@ impl DispatchLoop {
         let map = Arc::clone(&self.map.borrow());
         let info = map.subscription_by_id(subscription).ok_or(End::Deleted)?;
         let is_lost = letter.offset < self.progress.borrow().log_start;
-        let Some(policy) = &info.dead_letter else {
-            if !is_lost {
-                return self.reopen_dead_letters(info).await;
+        if is_lost || (info.dead_letter.is_some() && self.group.is_deleted(letter.offset)) {
+            // During an import, the cluster that the topic comes from empties the outbox.
+            if !map.is_importing(info.topic) {
+                self.drop_letter(number, &letter, is_lost);
             }
-            let done = propose(self.group.clone(), self.dead_letter_command(number, is_lost));
-            self.letter = Some(async { confirmed(done.await?) }.boxed());
             return Ok(());
-        };
+        }
+        let Some(policy) = &info.dead_letter else { return self.reopen_dead_letters(info).await };
 
         // If the topic is missing or being imported, or a permission is revoked, the letter stays in the outbox. The
         // next change of the cluster map triggers a retry.
@@ -62,29 +62,34 @@ impl DispatchLoop {
             return Ok(());
         }
 
-        let append = if is_lost {
-            let partition = self.partition.label();
-            let offset = letter.offset;
-            warn!(partition, %subscription, %offset, "retention removed a dead letter before it was published");
-            None
-        } else if self.group.is_deleted(letter.offset) {
-            None
-        } else {
-            let record = match self.records.record(letter.offset).await {
-                Err(error) if error.reason() == quorate_model::Reason::TierUnavailable => {
-                    self.letters_at = Some(self.letter_sent(Err(End::Letter(error.message().to_owned())))?);
-                    return Ok(());
-                }
-                read => read.map_err(End::Read)?,
-            };
-            Some(self.letter_append(&map, info, topic, number, &letter, record)?)
+        let record = match self.records.record(letter.offset).await {
+            Err(error) if error.reason() == quorate_model::Reason::TierUnavailable => {
+                self.letters_at = Some(self.letter_sent(Err(End::Letter(error.message().to_owned())))?);
+                return Ok(());
+            }
+            read => read.map_err(End::Read)?,
         };
+        let append = self.letter_append(&map, info, topic, number, &letter, record)?;
 
         let group = self.group.clone();
         let cluster = Arc::clone(&self.cluster);
-        let done = self.dead_letter_command(number, is_lost);
+        let done = self.dead_letter_command(number, false);
         self.letter = Some(beside(Letter { group, cluster, append, done }.send()).boxed());
         Ok(())
+    }
+
+    /// Starts dropping the oldest dead letter, whose message retention has removed or a user has deleted. Nothing is
+    /// published, so this needs neither the dead-letter topic nor a permission.
+    fn drop_letter(&mut self, number: u32, letter: &DeadLetter, is_lost: bool) {
+        if is_lost {
+            let partition = self.partition.label();
+            let subscription = self.subscription;
+            let offset = letter.offset;
+            warn!(partition, %subscription, %offset, "retention removed a dead letter before it was published");
+        }
+
+        let done = propose(self.group.clone(), self.dead_letter_command(number, is_lost));
+        self.letter = Some(async { confirmed(done.await?) }.boxed());
     }
 
     /// Whether the subscription has lost the permission to read its own topic or to publish to the dead-letter `topic`.
@@ -146,8 +151,7 @@ impl DispatchLoop {
 struct Letter {
     group: RaftGroup,
     cluster: Arc<Cluster>,
-    /// `None` if retention has removed the message, or a user has deleted it. The letter is then only dropped.
-    append: Option<LetterAppend>,
+    append: LetterAppend,
     /// The command that drops the dead letter from the outbox.
     done: PartitionCommand,
 }
@@ -166,9 +170,7 @@ impl Letter {
     /// Publishes the dead letter and records that in the source partition. Both steps are idempotent, also across
     /// leaders.
     async fn send(self) -> Result<(), End> {
-        if let Some(append) = self.append {
-            append.send(&self.cluster).await?;
-        }
+        self.append.send(&self.cluster).await?;
         confirmed(propose(self.group, self.done).await?)
     }
 }

@@ -34,6 +34,10 @@ impl DispatchLoop {
 
     async fn read_next(&mut self) -> Result<bool, End> {
         let Progress { log_start, stable: end, end: log_end, deletions, .. } = *self.progress.borrow_and_update();
+        if log_start > self.log_start || deletions > self.deletions {
+            // A dead letter that waits for a permission or for its topic may have lost its message.
+            self.letters_at.get_or_insert_with(Instant::now);
+        }
         if log_start > self.log_start {
             self.log_start = log_start;
             self.dispatcher.trim_to(log_start);

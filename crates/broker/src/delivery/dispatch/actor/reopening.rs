@@ -78,7 +78,9 @@ impl DispatchLoop {
             let state = machine.subscriptions().get(info.id)?;
             let is_skipped =
                 |offset: Offset| offset < state.start() || state.skipped().is_some_and(|it| it.skips(offset));
-            let letters = state.outbox().letters().take(REDRIVE_MESSAGES_MAX);
+            // A letter whose message retention has removed stays until it is the oldest, and then counts as lost.
+            let letters = state.outbox().letters().take_while(|(_, it)| it.offset >= machine.log_start());
+            let letters = letters.take(REDRIVE_MESSAGES_MAX);
             Some(Vec::from_iter(letters.map(|(number, it)| (number, Some(it.offset).filter(|at| !is_skipped(*at))))))
         });
         let producer = DeadLetterOutbox::producer(info.id, self.partition.id);
