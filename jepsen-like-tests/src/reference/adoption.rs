@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::driver::{Driver, Log, Reply};
 use super::mismatch::Mismatch;
-use super::model::{Answer, Delivery, Model, Outcome, Partition, Place, Rejection};
+use super::model::{Answer, Content, Delivery, Model, Outcome, Partition, Place, Rejection};
 use super::operations::{Consumer, Name, Step, TopicName};
 
 /// The number of offsets that the driver tells each restore or promotion to skip. With the default estimate, an offset
@@ -55,9 +55,45 @@ fn missing_in(model: &Model, topic: TopicName, log: &Log) -> Vec<Place> {
     places.filter(|place| !log.contains_key(place)).copied().collect()
 }
 
+/// Counts the messages of the logs that the model doesn't expect, and the missing ones that must stay.
+fn count_contradictions(model: &Model, logs: &BTreeMap<TopicName, Log>) -> usize {
+    let mut count = 0;
+    for (name, log) in logs {
+        let Some(topic) = model.topics.get(name) else { continue };
+        let arrivals = model.possible_arrivals(*name);
+        for (place, content) in log {
+            let stored = topic.messages.get(place);
+            let is_expected = stored.map_or_else(|| arrivals.contains(content), |it| it.content == *content);
+            count += usize::from(!is_expected);
+        }
+
+        let removable = model.removable(*name);
+        count += missing_in(model, *name, log).iter().filter(|place| !removable.contains(place)).count();
+    }
+    count
+}
+
+/// Chooses the awaited message that was at a place which no read has shown. Copies, dead letters and occurrences
+/// arrive in any order, so the choice is the first one that fits the logs best.
+fn choose_unseen(model: &Model, name: TopicName, place: Place, logs: &BTreeMap<TopicName, Log>) -> Option<Content> {
+    let (_, first) = model.awaited_in(name)?;
+    std::iter::once(first).chain(model.possible_arrivals(name)).min_by_key(|content| {
+        let mut trial = model.clone();
+        match trial.adopt_appended(name, place, content) {
+            Ok(()) => count_contradictions(&trial, logs),
+            Err(_) => usize::MAX,
+        }
+    })
+}
+
 /// Adopts the awaited messages as those before `next`, which a queue must have removed before any read showed them.
 /// The next look at the log judges that removal.
-pub(super) fn adopt_unseen(model: &mut Model, name: TopicName, next: Place) -> Result<(), Mismatch> {
+pub(super) fn adopt_unseen(
+    model: &mut Model,
+    name: TopicName,
+    next: Place,
+    logs: &BTreeMap<TopicName, Log>,
+) -> Result<(), Mismatch> {
     loop {
         let partition = model.topics.get(&name).and_then(|topic| topic.partitions.get(next.partition as usize));
         let first_new = |it: &Partition| match it.has_pending_gap {
@@ -65,8 +101,9 @@ pub(super) fn adopt_unseen(model: &mut Model, name: TopicName, next: Place) -> R
             false => it.end_offset,
         };
         let unseen = partition.map(first_new).filter(|offset| *offset < next.offset);
-        let Some((offset, (_, content))) = unseen.zip(model.awaited_in(name)) else { return Ok(()) };
-        model.adopt_appended(name, Place { offset, ..next }, &content)?;
+        let Some(place) = unseen.map(|offset| Place { offset, ..next }) else { return Ok(()) };
+        let Some(content) = choose_unseen(model, name, place, logs) else { return Ok(()) };
+        model.adopt_appended(name, place, &content)?;
     }
 }
 
@@ -86,9 +123,8 @@ fn adopt_appended(model: &mut Model, logs: &BTreeMap<TopicName, Log>) -> Result<
                     Some(message) if message.content == *content => continue,
                     Some(_) => mismatch("a changed message"),
                     None if is_old => mismatch("a removed message that has returned"),
-                    None => {
-                        adopt_unseen(model, *name, *place).and_then(|()| model.adopt_appended(*name, *place, content))
-                    }
+                    None => adopt_unseen(model, *name, *place, logs)
+                        .and_then(|()| model.adopt_appended(*name, *place, content)),
                 };
                 if adopted.is_err() {
                     result = result.and(adopted);

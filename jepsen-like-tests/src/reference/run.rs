@@ -319,8 +319,10 @@ impl Run {
         for name in Vec::from_iter(self.model.topics.keys().copied().filter(|name| self.model.may_receive(*name))) {
             let statuses = self.driver.get_topic(name).await?.partition_status;
             self.observe(&[name]).await?;
+            let logs = self.driver.read_logs(&Vec::from_iter(self.model.topics.keys().copied())).await?;
             for status in statuses {
-                adopt_unseen(&mut self.model, name, Place { partition: status.partition, offset: status.end_offset })?;
+                let end = Place { partition: status.partition, offset: status.end_offset };
+                adopt_unseen(&mut self.model, name, end, &logs)?;
             }
             self.observe(&[name]).await?;
         }
@@ -382,7 +384,7 @@ impl Run {
         }
 
         // A routed copy can also come from a message that its queue has removed before any read showed it.
-        ends.into_iter().try_for_each(|(name, end)| adopt_unseen(&mut self.model, name, end))?;
+        ends.into_iter().try_for_each(|(name, end)| adopt_unseen(&mut self.model, name, end, &logs))?;
         adopt_logs(&mut self.model, &self.driver.read_logs(&all).await?)
     }
 

@@ -181,6 +181,13 @@ impl Model {
         self.topics.get(&name).is_some_and(|topic| !topic.incoming.is_empty()) || !self.letters_for(name).is_empty()
     }
 
+    /// The messages that may appear in a topic without a further step.
+    pub(crate) fn possible_arrivals(&self, name: TopicName) -> Vec<Content> {
+        let incoming = self.topics.get(&name).into_iter().flat_map(|topic| &topic.incoming);
+        let letters = self.letters_for(name).into_iter().map(|(_, content)| content);
+        incoming.map(|(_, content)| content.clone()).chain(letters).collect()
+    }
+
     /// Returns a message that must still appear in a topic, and its kind. Copies may wait for a full queue.
     pub(crate) fn awaited_in(&self, name: TopicName) -> Option<(&'static str, Content)> {
         let has_room = !self.has_full_partition(name);
