@@ -197,6 +197,7 @@ impl Model {
         let is_exhausted = |it: &Entry| new.dead_letters.is_some_and(|policy| it.failed_attempts >= policy.attempts);
         let has_exhausted = new.entries.values().any(|entry| !entry.is_settled() && is_exhausted(entry));
         unspecified_if(new.consumer == Consumer::ShareGroup && has_exhausted)?;
+        unspecified_if(new.dead_letters.is_none() && old.has_letter_with_doubtful_end())?;
         let has_new_filter = new.filter != old.filter;
         unspecified_if(has_new_filter && self.depends_on_read_ahead(old, new.filter))?;
 
@@ -283,9 +284,14 @@ impl Model {
         let (settled, partitions) = subscription.snapshot.clone().ok_or(Rejection::Unspecified)?;
         subscription.has_lost_ends = true;
         for (place, entry) in subscription.entries.iter_mut().filter(|(place, _)| place.partition < partitions) {
+            let has_unsent_letter = subscription.unsent_letters.iter().any(|letter| letter.place == *place);
             match (entry.state, settled.get(place)) {
                 (State::Cancelled, _) => {}
                 (_, None) => *entry = Entry::new(State::Open),
+                // An unsent letter outlasts a seek, and the restored end decides whether its message can be reopened.
+                (state, Some(end)) if has_unsent_letter && state != *end => {
+                    *entry = Entry { is_end_uncertain: true, ..Entry::new(*end) };
+                }
                 (_, Some(State::Done)) => *entry = Entry { is_end_uncertain: true, ..Entry::new(State::Done) },
                 (State::Open | State::Held, Some(_)) => *entry = Entry::new(State::Skipped(Skip::Start)),
                 (_, Some(_)) => entry.is_end_uncertain = true,
@@ -359,6 +365,17 @@ impl Model {
 }
 
 impl Subscription {
+    /// Whether the message of an unsent dead letter has got another end after a seek, which the broker may have lost.
+    /// Without a policy, the broker delivers the message again unless it knows that end. The manual doesn't cover this.
+    fn has_letter_with_doubtful_end(&self) -> bool {
+        let mut entries = self.unsent_letters.iter().filter_map(|letter| self.entries.get(&letter.place));
+        entries.any(|entry| match entry.state {
+            State::Open | State::Held | State::Dead => false,
+            State::Skipped(Skip::Filter) => true,
+            _ => self.may_hide_end(entry),
+        })
+    }
+
     fn reopen(&mut self, place: Place) {
         if let Some(entry) = self.entries.get_mut(&place).filter(|entry| entry.state == State::Dead) {
             *entry = Entry { is_redriven: true, ..Entry::new(State::Open) };
