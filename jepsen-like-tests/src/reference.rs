@@ -18,6 +18,7 @@
 //! | `driver` | turns a step into calls of gRPC, Pub/Sub or Kafka, or into an event of the simulation |
 //! | `run`, `calling` | apply each step to both, and wait for the broker's background work |
 //! | `adoption` | checks a reply or a log against the model, which then adopts the broker's choices |
+//! | `unseen` | infers which messages were removed before any read showed them |
 //! | `compare` | the audit of everything that the cluster shows |
 //! | `closing` | the steps at the end of every sequence, which work off all messages |
 //! | `events`, `mismatch`, `known` | what happened to each topic, what differed, and whether that is a known fault |
@@ -38,6 +39,7 @@ mod pauses;
 mod run;
 mod sequence;
 mod surface;
+mod unseen;
 
 pub use self::generator::Selector;
 pub use self::known::KnownFaults;

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use super::driver::{Driver, Log, Reply};
 use super::mismatch::Mismatch;
-use super::model::{Answer, Content, Delivery, Model, Outcome, Partition, Place, Rejection};
+use super::model::{Answer, Delivery, Model, Outcome, Place, Rejection};
 use super::operations::{Consumer, Name, Step, TopicName};
+use super::unseen::{adopt_unseen, revise_guess};
 
 /// The number of offsets that the driver tells each restore or promotion to skip. With the default estimate, an offset
 /// after a gap wouldn't show how many messages precede it.
@@ -50,61 +51,9 @@ pub(super) fn apply_with_reply(model: &mut Model, step: Step, reply: &Reply) -> 
 }
 
 /// The model's messages that a log lacks.
-fn missing_in(model: &Model, topic: TopicName, log: &Log) -> Vec<Place> {
+pub(super) fn missing_in(model: &Model, topic: TopicName, log: &Log) -> Vec<Place> {
     let places = model.topics.get(&topic).into_iter().flat_map(|topic| topic.messages.keys());
     places.filter(|place| !log.contains_key(place)).copied().collect()
-}
-
-/// Counts the messages of the logs that the model doesn't expect, and the missing ones that must stay.
-fn count_contradictions(model: &Model, logs: &BTreeMap<TopicName, Log>) -> usize {
-    let mut count = 0;
-    for (name, log) in logs {
-        let Some(topic) = model.topics.get(name) else { continue };
-        let arrivals = model.possible_arrivals(*name);
-        for (place, content) in log {
-            let stored = topic.messages.get(place);
-            let is_expected = stored.map_or_else(|| arrivals.contains(content), |it| it.content == *content);
-            count += usize::from(!is_expected);
-        }
-
-        let removable = model.removable(*name);
-        count += missing_in(model, *name, log).iter().filter(|place| !removable.contains(place)).count();
-    }
-    count
-}
-
-/// Chooses the awaited message that was at a place which no read has shown. Copies, dead letters and occurrences
-/// arrive in any order, so the choice is the first one that fits the logs best.
-fn choose_unseen(model: &Model, name: TopicName, place: Place, logs: &BTreeMap<TopicName, Log>) -> Option<Content> {
-    let (_, first) = model.awaited_in(name)?;
-    std::iter::once(first).chain(model.possible_arrivals(name)).min_by_key(|content| {
-        let mut trial = model.clone();
-        match trial.adopt_appended(name, place, content) {
-            Ok(()) => count_contradictions(&trial, logs),
-            Err(_) => usize::MAX,
-        }
-    })
-}
-
-/// Adopts the awaited messages as those before `next`, which a queue must have removed before any read showed them.
-/// The next look at the log judges that removal.
-pub(super) fn adopt_unseen(
-    model: &mut Model,
-    name: TopicName,
-    next: Place,
-    logs: &BTreeMap<TopicName, Log>,
-) -> Result<(), Mismatch> {
-    loop {
-        let partition = model.topics.get(&name).and_then(|topic| topic.partitions.get(next.partition as usize));
-        let first_new = |it: &Partition| match it.has_pending_gap {
-            true => next.offset - next.offset.saturating_sub(it.end_offset) % GAP_OFFSETS,
-            false => it.end_offset,
-        };
-        let unseen = partition.map(first_new).filter(|offset| *offset < next.offset);
-        let Some(place) = unseen.map(|offset| Place { offset, ..next }) else { return Ok(()) };
-        let Some(content) = choose_unseen(model, name, place, logs) else { return Ok(()) };
-        model.adopt_appended(name, place, &content)?;
-    }
 }
 
 /// Adopts the new messages of the logs, as far as the model expects them. Returns the first one that it doesn't.
@@ -123,8 +72,11 @@ fn adopt_appended(model: &mut Model, logs: &BTreeMap<TopicName, Log>) -> Result<
                     Some(message) if message.content == *content => continue,
                     Some(_) => mismatch("a changed message"),
                     None if is_old => mismatch("a removed message that has returned"),
-                    None => adopt_unseen(model, *name, *place, logs)
-                        .and_then(|()| model.adopt_appended(*name, *place, content)),
+                    None => {
+                        revise_guess(model, *name, content);
+                        adopt_unseen(model, *name, *place, logs)
+                            .and_then(|()| model.adopt_appended(*name, *place, content))
+                    }
                 };
                 if adopted.is_err() {
                     result = result.and(adopted);

@@ -3,6 +3,7 @@
 //! Every state of the model is definite. The broker has these choices, which the model validates and then adopts:
 //!
 //! - The partition and the order of new messages, because keys are hashed and copies arrive in the background.
+//! - Which awaited message had an offset that was removed before any read, because the logs don't show that.
 //! - Whether a dead letter precedes a change of its subscription, because letters are published in the background.
 //! - Whether a pull gets a copy that has waited for a full queue, because the copy may arrive during the pull.
 //! - Which due message comes next, because only priorities and keys order deliveries.

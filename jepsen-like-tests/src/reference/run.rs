@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::adoption::{adopt_late_arrivals, adopt_logs, adopt_unseen, apply_with_reply};
+use super::adoption::{adopt_late_arrivals, adopt_logs, apply_with_reply};
 use super::driver::{Driver, Reply, simulate};
 use super::events::{Events, MessageStates};
 use super::known::KnownFaults;
@@ -21,6 +21,7 @@ use super::model::{Answer, Delivery, MINUTE_MS, Model, Outcome, Place, Rejection
 use super::operations::{Consumer, Name, Step, TopicName};
 use super::pauses::changes_handled_messages;
 use super::sequence::Sequence;
+use super::unseen::adopt_unseen;
 
 /// The time that the broker has to do its background work, or to agree with the model in an audit.
 pub(super) const AGREEMENT_TIME: Duration = Duration::from_secs(30);

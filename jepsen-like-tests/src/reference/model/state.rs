@@ -146,6 +146,14 @@ pub(crate) enum Sender {
     Schedule(Name),
 }
 
+/// The routed copy that the model assumes at an offset which no read has shown.
+#[derive(Clone, Debug)]
+pub(crate) struct Guess {
+    pub(crate) assumed: (Sender, Content),
+    /// The data of the copies that were under way at the time, and so may have had the offset.
+    pub(crate) alternatives: BTreeSet<Marker>,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TopicSettings {
     pub(crate) is_keyed: bool,
@@ -179,6 +187,8 @@ pub(crate) struct Topic {
     pub(crate) messages: BTreeMap<Place, Message>,
     /// The accepted messages that the driver hasn't seen in the log yet, the oldest first.
     pub(crate) incoming: Vec<(Sender, Content)>,
+    /// The routed copies that are assumed to have been removed before any read showed them.
+    pub(crate) guesses: Vec<Guess>,
     /// The partition of each key, since the number of partitions last changed.
     pub(crate) key_partitions: BTreeMap<Key, u32>,
     /// The end of the window in which the deduplication id counts as a repeat.

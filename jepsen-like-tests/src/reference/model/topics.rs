@@ -84,6 +84,7 @@ impl Model {
             partitions: vec![Partition::default(); partitions as usize],
             messages: BTreeMap::new(),
             incoming: Vec::new(),
+            guesses: Vec::new(),
             key_partitions: BTreeMap::new(),
             deduplicates_until_ms: None,
             removed_unhandled: 0,
