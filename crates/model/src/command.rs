@@ -35,6 +35,7 @@ const TAG_RELEASE: u8 = Tag::Release as u8;
 const TAG_DELETE: u8 = Tag::Delete as u8;
 const TAG_DELETE_TRACKED: u8 = Tag::DeleteTracked as u8;
 const TAG_RESTORE: u8 = Tag::Restore as u8;
+const TAG_RESTORE_WITH_SKIPS: u8 = Tag::RestoreWithSkips as u8;
 const TAG_TRANSACT: u8 = Tag::Transact as u8;
 const TAG_OUTBOX_ENTRIES_SENT: u8 = Tag::OutboxEntriesSent as u8;
 const TAG_GROUP_COMMIT: u8 = Tag::GroupCommit as u8;

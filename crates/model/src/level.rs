@@ -209,6 +209,10 @@ pub const REPEATED_LOSSES_LEVEL: u32 = 6;
 /// From this feature level on, a topic can get more partitions while the cluster is at its limit of topics.
 pub const GROWTH_AT_TOPIC_LIMIT_LEVEL: u32 = 6;
 
+/// From this feature level on, a subscription's snapshot lists the messages that the subscription skips, and a seek to
+/// the snapshot skips them again.
+pub const SNAPSHOT_SKIPS_LEVEL: u32 = 6;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {
@@ -344,6 +348,8 @@ tags! {
     SchedulesWithDetails = 75 since SCHEDULE_DETAILS_LEVEL;
     /// Imported positions with the details of the schedules' progress, encoded like [`Tag::ImportStep`].
     ImportScheduleDetails = 76 since SCHEDULE_DETAILS_LEVEL;
+    /// As [`Tag::Restore`], followed by the messages that the subscription skips.
+    RestoreWithSkips = 77 since SNAPSHOT_SKIPS_LEVEL;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since FIRST_LEVEL;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].

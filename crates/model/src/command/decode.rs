@@ -222,6 +222,12 @@ impl PartitionCommand {
                     codec::decode("restore", TAG_RESTORE, SETTLEMENT_BYTES_MAX, bytes)?;
                 return Ok(PartitionCommand::Restore { subscription, request, snapshot });
             }
+            Some(&tag @ super::TAG_RESTORE_WITH_SKIPS) => {
+                let (subscription, request, snapshot, skipped) =
+                    codec::decode("restore", tag, SETTLEMENT_BYTES_MAX, bytes)?;
+                let snapshot = super::Snapshot::with_skipped(snapshot, skipped);
+                return Ok(PartitionCommand::Restore { subscription, request, snapshot });
+            }
             Some(&actual) => return Err(CodecError::Tag { what: WHAT, actual }),
         };
 

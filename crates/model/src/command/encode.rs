@@ -141,7 +141,10 @@ impl PartitionCommand {
             PartitionCommand::ImportStep(step) => return codec::encode(step.tag() as u8, step),
             PartitionCommand::OutboxEntriesSent { numbers } => return codec::encode(TAG_OUTBOX_ENTRIES_SENT, numbers),
             PartitionCommand::Restore { subscription, request, snapshot } => {
-                return codec::encode(TAG_RESTORE, &(subscription, request, snapshot));
+                return match &snapshot.skipped {
+                    Some(it) => codec::encode(super::TAG_RESTORE_WITH_SKIPS, &(subscription, request, snapshot, it)),
+                    None => codec::encode(TAG_RESTORE, &(subscription, request, snapshot)),
+                };
             }
         }
         out.freeze()

@@ -228,6 +228,12 @@ impl OffsetFilter {
         }
     }
 
+    /// The encoded size of the listed offsets, which is equal on all replicas. The size in memory depends on whether a
+    /// replica has restored a checkpoint.
+    pub(super) fn encoded_bytes(&self) -> usize {
+        crate::codec::encode(0, &self.listed).len()
+    }
+
     /// Forgets the offsets before `start`.
     pub fn trim_to(&mut self, start: Offset) {
         self.listed.remove_before(start);

@@ -47,6 +47,10 @@ use super::{Acknowledged, OffsetFilter, TransactionRejected};
 use crate::ids::{Offset, SubscriptionId};
 use crate::sabotage::{Bug, is_planted};
 
+/// The most bytes that all subscriptions of a partition may use to list the handled messages that they skip. A
+/// subscription whose creation or seek would exceed this gets the handled messages again.
+const SKIPPED_BYTES_MAX: usize = 4 << 20;
+
 /// The state of one subscription in one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscriptionState {
@@ -62,8 +66,8 @@ pub struct SubscriptionState {
     outbox: DeadLetterOutbox,
     tally: DeliveryCounters,
     /// The messages that the subscription doesn't get, although they follow its start. These are the cancelled messages
-    /// and, until the next seek, the jobs that were handled before the subscription was created. A checkpoint stores
-    /// this field separately, as [`SkippedBySubscription`].
+    /// and, until the next seek, the jobs that were handled before the subscription was created. A seek to a snapshot
+    /// restores the snapshot's. A checkpoint stores this field separately, as [`SkippedBySubscription`].
     #[serde(skip)]
     pub(super) skipped: Option<Arc<OffsetFilter>>,
     /// The record of the messages that ended without an ack. A checkpoint stores this field separately, as
@@ -236,6 +240,14 @@ impl Subscriptions {
         }
     }
 
+    /// Makes a subscription that skips no messages skip these, unless that would exceed [`SKIPPED_BYTES_MAX`].
+    pub(super) fn set_skipped_if_room(&mut self, subscription: SubscriptionId, skipped: OffsetFilter) {
+        let used: usize = self.skipped().values().map(|it| it.encoded_bytes()).sum();
+        if used + skipped.encoded_bytes() <= SKIPPED_BYTES_MAX {
+            self.set_skipped([(subscription, Arc::new(skipped))].into());
+        }
+    }
+
     pub(super) fn outcomes(&self) -> OutcomesBySubscription {
         self.states.iter().filter_map(|(id, state)| Some((*id, state.outcomes.clone()?))).collect()
     }
@@ -354,6 +366,9 @@ impl Subscriptions {
         {
             for (lane, places) in snapshot.settled(ends) {
                 state.lanes.entry(lane).or_default().insert(places);
+            }
+            if let Some(skipped) = snapshot.skipped_within(start..log.end) {
+                self.set_skipped_if_room(subscription, skipped);
             }
         }
         start

@@ -10,7 +10,10 @@ impl Model {
         let is_failing = entry.state == State::Open && subscription.takes(entry, content).is_none();
         match reason {
             "failed" => entry.state == State::Skipped(Skip::Failed) || is_failing,
-            "handled_before" => entry.state == State::Skipped(Skip::Start),
+            // A seek to a snapshot skips a job again that has got another end since the snapshot.
+            "handled_before" => {
+                entry.state == State::Skipped(Skip::Start) || (subscription.has_lost_ends && entry.is_end_uncertain)
+            }
             "filtered" => subscription.takes(entry, content) != Some(true) || entry.is_settled(),
             "before_start" => entry.is_settled(),
             "not_found" | "not_recorded" => true,

@@ -10,10 +10,6 @@ use crate::partition::subscription::{Lane, SubscriptionChanged, SubscriptionStat
 use crate::partition::{OffsetFilter, OffsetSet, PartitionMachine};
 use crate::sabotage::{Bug, is_planted};
 
-/// The most bytes that all subscriptions of a partition may use to list the handled messages that they skip. A new
-/// subscription that would exceed this gets the handled messages again.
-const SKIPPED_BYTES_MAX: usize = 4 << 20;
-
 fn single(offset: Offset) -> Range<Offset> {
     offset..offset.checked_add(1).unwrap_or(offset)
 }
@@ -164,14 +160,10 @@ impl PartitionMachine {
         };
         let first = skipped.first_kept(skipped.range.start);
         skipped.trim_to(first);
-        // The limit uses the encoded size, which is equal on all replicas. The size in memory depends on whether a
-        // replica has restored a checkpoint.
-        let encoded_bytes = |filter: &OffsetFilter| crate::codec::encode(0, &filter.listed).len();
-        let used: usize = self.subscriptions.skipped().values().map(|it| encoded_bytes(it)).sum();
         let changed = self.subscriptions.begin(subscription, first, self.first_offset());
         let skips_any = skipped.kept(skipped.range.clone()).next().is_some_and(|kept| kept != skipped.range);
-        if skips_any && used + encoded_bytes(&skipped) <= SKIPPED_BYTES_MAX {
-            self.subscriptions.set_skipped([(subscription, skipped.into())].into());
+        if skips_any {
+            self.subscriptions.set_skipped_if_room(subscription, skipped);
         }
         changed
     }

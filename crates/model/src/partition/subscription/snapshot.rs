@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use crc_fast::{CrcAlgorithm, Digest};
@@ -11,8 +12,13 @@ use super::{Lane, LanePosition, Position, Settled, SubscriptionState};
 use crate::codec::{self, CodecError};
 use crate::ids::{Offset, TopicId};
 use crate::limits::{SETTLEMENT_BYTES_MAX, SNAPSHOT_BYTES_MAX};
+use crate::partition::OffsetFilter;
 
 const VERSION: u8 = 1;
+/// The version in which the skipped messages follow the snapshot.
+const VERSION_WITH_SKIPS: u8 = 2;
+/// The most bytes with which a snapshot lists the skipped messages of one partition.
+const SKIPS_BYTES_MAX: usize = 64 << 10;
 const CRC_BYTES: usize = 4;
 
 /// A subscription's snapshot over all partitions of its topic. Users store it in encoded form.
@@ -27,7 +33,14 @@ pub struct SubscriptionSnapshot {
 impl SubscriptionSnapshot {
     /// Encodes the snapshot, followed by its CRC-32C.
     pub fn encode(&self) -> Bytes {
-        let encoded = codec::encode(VERSION, self);
+        let skipped = self.partitions.iter().filter_map(|(index, it)| Some((*index, it.skipped.as_deref()?)));
+        let skipped: BTreeMap<u32, &OffsetFilter> = skipped.collect();
+        let encoded = if skipped.is_empty() {
+            codec::encode(VERSION, self)
+        } else {
+            codec::encode(VERSION_WITH_SKIPS, &(self, skipped))
+        };
+
         let mut out = BytesMut::with_capacity(encoded.len() + CRC_BYTES);
         out.put_slice(&encoded);
         out.put_u32_le(crc(&encoded));
@@ -45,7 +58,21 @@ impl SubscriptionSnapshot {
         if crc(encoded) != expected {
             return Err(CodecError::Malformed { what, detail: "its checksum is another".to_owned() });
         }
-        codec::decode(what, VERSION, SNAPSHOT_BYTES_MAX, &bytes.slice(..encoded.len()))
+        if encoded.first() != Some(&VERSION_WITH_SKIPS) {
+            return codec::decode(what, VERSION, SNAPSHOT_BYTES_MAX, encoded);
+        }
+
+        let (mut snapshot, mut skipped): (Self, BTreeMap<u32, Arc<OffsetFilter>>) =
+            codec::decode(what, VERSION_WITH_SKIPS, SNAPSHOT_BYTES_MAX, encoded)?;
+        for (index, partition) in &mut snapshot.partitions {
+            partition.skipped = skipped.remove(index);
+        }
+        Ok(snapshot)
+    }
+
+    /// Drops the lists of skipped messages, which leaves a snapshot that every release can restore.
+    pub fn forget_skips(&mut self) {
+        self.partitions.values_mut().for_each(|partition| partition.skipped = None);
     }
 }
 
@@ -61,17 +88,43 @@ fn crc(bytes: &[u8]) -> u32 {
 pub struct Snapshot {
     start: Offset,
     lanes: BTreeMap<Lane, Settled>,
+    /// The [skipped](SubscriptionState::skipped) messages. Intervals can't hold the delayed ones that aren't due yet.
+    /// Every encoding puts this field after the snapshot, under a version or tag of its own.
+    #[serde(skip)]
+    pub(crate) skipped: Option<Arc<OffsetFilter>>,
 }
 
 impl Snapshot {
     /// Encodes the snapshot for another node.
     pub fn encode(&self) -> Bytes {
-        codec::encode(VERSION, self)
+        match &self.skipped {
+            Some(skipped) => codec::encode(VERSION_WITH_SKIPS, &(self, skipped)),
+            None => codec::encode(VERSION, self),
+        }
     }
 
     /// Decodes a snapshot from another node.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        codec::decode("snapshot of a partition", VERSION, SETTLEMENT_BYTES_MAX, bytes)
+        let what = "snapshot of a partition";
+        if bytes.first() != Some(&VERSION_WITH_SKIPS) {
+            return codec::decode(what, VERSION, SETTLEMENT_BYTES_MAX, bytes);
+        }
+        let (snapshot, skipped) = codec::decode(what, VERSION_WITH_SKIPS, SETTLEMENT_BYTES_MAX, bytes)?;
+        Ok(Self::with_skipped(snapshot, skipped))
+    }
+
+    pub(crate) fn with_skipped(self, skipped: Arc<OffsetFilter>) -> Self {
+        Self { skipped: Some(skipped), ..self }
+    }
+
+    /// The skipped messages among `offsets`, so that a snapshot can't skip future messages.
+    pub(super) fn skipped_within(&self, offsets: Range<Offset>) -> Option<OffsetFilter> {
+        let skipped = self.skipped.as_deref()?;
+        let range = skipped.range.start.max(offsets.start)..skipped.range.end.min(offsets.end);
+        if range.is_empty() {
+            return None;
+        }
+        Some(OffsetFilter { listed: skipped.listed.clone().within(&range), range, skips_listed: skipped.skips_listed })
     }
 
     /// Number of settled intervals that restoring the snapshot adds to a partition.
@@ -86,7 +139,8 @@ impl Snapshot {
 
     /// Whether a message is settled.
     pub fn is_settled(&self, Position { lane, place }: Position) -> bool {
-        place.offset < self.start || self.lanes.get(&lane).is_some_and(|settled| settled.contains(place))
+        let is_skipped = self.skipped.as_ref().is_some_and(|skipped| skipped.skips(place.offset));
+        is_skipped || place.offset < self.start || self.lanes.get(&lane).is_some_and(|settled| settled.contains(place))
     }
 
     /// The start offset: earlier messages are not delivered.
@@ -144,14 +198,14 @@ impl Snapshot {
 }
 
 /// The most runs of consecutive [skipped](SubscriptionState::skipped) messages that a snapshot stores as settled. After
-/// a seek to the snapshot, the skipped messages of further runs are delivered, and so are skipped messages with a
-/// priority or a delay.
+/// a seek to a snapshot that doesn't also list them, the skipped messages of further runs are delivered, and so are
+/// skipped messages with a priority or a delay.
 const SKIPPED_RUNS_MAX: usize = 1_000;
 
 impl SubscriptionState {
     /// Like [`SubscriptionState::snapshot`], without the skipped messages that the dispatcher hasn't read yet.
     pub(super) fn settled_positions(&self) -> Snapshot {
-        Snapshot { start: self.start, lanes: self.lanes.clone() }
+        Snapshot { start: self.start, lanes: self.lanes.clone(), skipped: None }
     }
 
     /// Takes a snapshot of the settled messages.
@@ -168,13 +222,62 @@ impl SubscriptionState {
                 from = kept.end;
             }
         }
-        Snapshot { start: self.start, lanes }
+        Snapshot { start: self.start, lanes, skipped: None }
+    }
+
+    /// Like [`SubscriptionState::snapshot`], with the list of the skipped messages unless it is too large. Only nodes
+    /// that know [`SNAPSHOT_SKIPS_LEVEL`](crate::level::SNAPSHOT_SKIPS_LEVEL) can read the result.
+    pub fn snapshot_with_skips(&self) -> Snapshot {
+        let skipped = self.skipped.clone().filter(|it| it.encoded_bytes() <= SKIPS_BYTES_MAX);
+        Snapshot { skipped, ..self.snapshot() }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::PartitionCommand;
+    use crate::ids::SubscriptionId;
+    use crate::partition::OffsetSet;
+    use crate::partition::subscription::Subscriptions;
+
+    const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(7);
+
+    /// The snapshot of a subscription that skips the offsets 1 to 4.
+    fn skipping() -> Snapshot {
+        let range = Offset::new(1)..Offset::new(5);
+        let mut state = SubscriptionState::new(Offset::ZERO);
+        state.skipped = Some(Arc::new(OffsetFilter { range, listed: OffsetSet::default(), skips_listed: false }));
+        state.snapshot_with_skips()
+    }
+
+    #[test]
+    fn a_seek_to_a_snapshot_skips_delayed_messages_again_but_no_future_ones() {
+        let mut subscriptions = Subscriptions::default();
+        subscriptions.restore(SUBSCRIPTION, 1, &skipping(), Offset::ZERO..Offset::new(3), &BTreeMap::new());
+
+        let state = subscriptions.get(SUBSCRIPTION).expect("the seek has begun it");
+        let lane = Lane { priority: 0, delayed: true };
+        let delayed = |offset| Position { lane, place: LanePosition { due_ms: 50, offset: Offset::new(offset) } };
+        assert_eq!([0, 1, 2, 3].map(|offset| state.is_settled(delayed(offset))), [false, true, true, false]);
+    }
+
+    #[test]
+    fn every_encoding_of_a_snapshot_keeps_its_skipped_messages() {
+        assert_eq!(Snapshot::decode(&skipping().encode()), Ok(skipping()));
+
+        let partitions = BTreeMap::from([(0, Snapshot::default()), (4, skipping())]);
+        let mut whole = SubscriptionSnapshot { topic: TopicId::new(7), partitions };
+        let encoded = whole.encode();
+        assert_eq!(SubscriptionSnapshot::decode(&encoded), Ok(whole.clone()));
+        whole.forget_skips();
+        assert_eq!(whole.encode().first(), Some(&VERSION));
+
+        let restore = PartitionCommand::Restore { subscription: SUBSCRIPTION, request: 1, snapshot: skipping() };
+        let command = restore.encode();
+        assert_eq!(PartitionCommand::decode(&command), Ok(restore));
+        insta::assert_snapshot!("snapshot_with_skips", format!("{encoded:x}\n{command:x}"));
+    }
 
     #[test]
     fn a_snapshot_round_trips_and_corruption_is_rejected() {

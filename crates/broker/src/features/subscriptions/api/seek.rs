@@ -51,8 +51,8 @@ impl Session {
             let expected = "either a snapshot, or position and partitions";
             return Err(ApiError::invalid(Reason::InvalidArgument, "snapshot", &"<bytes>", expected));
         } else {
-            let subscriptions = self.cluster.map.current().subscriptions_of(info.topic).len();
-            restores(all, subscriptions, subscription, request, &snapshot)?
+            let map = self.cluster.map.current();
+            restores(all, map.subscriptions_of(info.topic).len(), info.id, request, &snapshot, map.writable_level())?
         };
 
         self.audit("subscriptions.seek", name.as_str(), described(&commands), deadline).await?;

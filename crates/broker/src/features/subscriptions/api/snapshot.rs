@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
+use quorate_model::level::SNAPSHOT_SKIPS_LEVEL;
 use quorate_model::limits::SNAPSHOT_BYTES_MAX;
 use quorate_model::partition::subscription::deliver::DispatchLimits;
 use quorate_model::partition::subscription::{Snapshot, SubscriptionSnapshot};
@@ -38,7 +39,12 @@ impl Session {
             }
         });
         let partitions = partitions.buffered(PEER_CALLS_AT_ONCE).try_collect().await?;
-        let snapshot = SubscriptionSnapshot { topic: subscription.topic, partitions }.encode();
+        let mut whole = SubscriptionSnapshot { topic: subscription.topic, partitions };
+        let mut snapshot = whole.encode();
+        if snapshot.len() > SNAPSHOT_BYTES_MAX {
+            whole.forget_skips();
+            snapshot = whole.encode();
+        }
         if snapshot.len() > SNAPSHOT_BYTES_MAX {
             let text = format!("a snapshot of {name} has {} bytes, the limit is {SNAPSHOT_BYTES_MAX}", snapshot.len());
             return Err(ApiError::new(Reason::SnapshotTooLarge, text)
@@ -75,13 +81,15 @@ impl Session {
 }
 
 /// Builds the command for each partition that restores a snapshot. Partitions added since the snapshot are unchanged.
-/// The snapshot must fit the subscription's share of the limit on settled ranges.
+/// The snapshot must fit the subscription's share of the limit on settled ranges. `level` is the cluster's feature
+/// level.
 pub(super) fn restores(
     all: Vec<Partition>,
     subscriptions: usize,
     subscription: SubscriptionId,
     request: u64,
     snapshot: &Bytes,
+    level: u32,
 ) -> Result<Vec<(Partition, PartitionCommand)>, ApiError> {
     let invalid = |value: &dyn std::fmt::Display| {
         let expected = "what SnapshotSubscription answered for a subscription of this topic, unchanged";
@@ -100,6 +108,10 @@ pub(super) fn restores(
             .with("value", &value)
             .with("limit", &limit));
     }
+    if level < SNAPSHOT_SKIPS_LEVEL {
+        known.forget_skips();
+    }
+
     let restore = |partition: Partition| {
         let snapshot = known.partitions.remove(&partition.id.index)?;
         Some((partition, PartitionCommand::Restore { subscription, request, snapshot }))
@@ -144,7 +156,8 @@ mod tests {
             Partition { count: 1, id, group: GroupId::new(1), replicas: Vec::new(), topic, max_message_bytes: 1 };
         let back = |intervals| {
             let snapshot = scattered(id, intervals);
-            restores(vec![partition.clone()], 1_000, SubscriptionId::new(7), 1, &snapshot).map(|moves| moves.len())
+            restores(vec![partition.clone()], 1_000, SubscriptionId::new(7), 1, &snapshot, SNAPSHOT_SKIPS_LEVEL)
+                .map(|moves| moves.len())
         };
         assert_eq!(back(60).expect("it is the limit"), 1);
         let refused = back(61).expect_err("it is beyond the limit");
