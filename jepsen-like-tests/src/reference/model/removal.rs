@@ -70,11 +70,14 @@ impl Model {
 
         let count = places.len() as u64;
         for place in places {
+            let seen_ms = self.topic(name)?.messages.get(&place).map_or(0, |message| message.seen_ms);
             self.forget(name, place);
             // A subscription that has never had a subscriber counts every offset that retention removes as lost.
             let unused = self.subscriptions.values_mut().filter(|it| it.topic == name && !it.has_had_consumer);
             unused.for_each(|subscription| subscription.removed_unwanted += 1);
-            self.topic_mut(name)?.partitions[place.partition as usize].deleted.insert(place.offset);
+            let partition = &mut self.topic_mut(name)?.partitions[place.partition as usize];
+            partition.deleted.insert(place.offset);
+            partition.newest_deleted_ms = partition.newest_deleted_ms.max(seen_ms);
         }
         Ok(Answer::Deleted(count))
     }
@@ -211,11 +214,20 @@ impl Model {
     ///
     /// Ages count from the latest possible time of the append, so that no removal is demanded too early. Retention and
     /// queues free whole segments, so only a partition whose messages may all go must become empty.
+    ///
+    /// A deleted message that is within the limits keeps its segment, and so the older messages in it. Deleted messages
+    /// thus never bring a removal forward, and the newest of them must be old enough too.
     pub(crate) fn overdue_removal(&self, name: TopicName) -> Option<(&'static str, Place)> {
         let mut youngest = self.clone();
-        for message in youngest.topics.get_mut(&name)?.messages.values_mut() {
-            message.appended_ms = message.seen_ms + 2 * CLOCK_TOLERANCE_MS;
+        let Topic { messages, partitions, .. } = youngest.topics.get_mut(&name)?;
+        for (place, message) in messages {
+            let newest_deleted_ms = partitions[place.partition as usize].newest_deleted_ms;
+            message.appended_ms = message.seen_ms.max(newest_deleted_ms) + 2 * CLOCK_TOLERANCE_MS;
         }
+        for partition in partitions {
+            partition.deleted.clear();
+        }
+
         let topic = &self.topics[&name];
         let removable = youngest.removable(name);
         let messages_beside = |place: &Place| topic.messages_in(place.partition);

@@ -175,6 +175,8 @@ pub(crate) struct Partition {
     pub(crate) has_pending_gap: bool,
     /// The offsets of the deleted messages that may still take space.
     pub(crate) deleted: BTreeSet<u64>,
+    /// The latest possible time of the append of a message that has since been deleted.
+    pub(crate) newest_deleted_ms: u64,
     /// When the driver noticed each removal of a message.
     pub(crate) removals_ms: Vec<u64>,
 }
