@@ -3,4 +3,5 @@
 pub(crate) mod api;
 pub(crate) mod convert;
 mod deleted_subscriptions;
+mod new_records;
 pub(crate) mod options;

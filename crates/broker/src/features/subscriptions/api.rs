@@ -113,11 +113,13 @@ impl Session {
             None => SubscriptionCommand::Create(new),
         };
         let command = command.with_settings(controls, settings);
+        let before = self.cluster.map.current();
         let MetaReply::SubscriptionCreated { subscription, .. } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
 
         let shown = self.shown_subscription(&subscription, deadline).await?;
+        self.begin_new_records(&before, topic.id, deadline).await;
         self.take_unhandled(&subscription, deadline).await;
         Ok(v1::CreateSubscriptionResponse { subscription: Some(shown) })
     }
@@ -220,13 +222,15 @@ impl Session {
         };
 
         let command = command.with_settings(controls, settings);
+        let before = self.cluster.map.current();
         let MetaReply::SubscriptionUpdated { subscription } = self.change_as_owner(&command, adopt, deadline).await?
         else {
             return Err(ApiError::unexpected_reply());
         };
-        Ok(v1::UpdateSubscriptionResponse {
-            subscription: Some(self.shown_subscription(&subscription, deadline).await?),
-        })
+
+        let shown = self.shown_subscription(&subscription, deadline).await?;
+        self.begin_new_records(&before, subscription.topic, deadline).await;
+        Ok(v1::UpdateSubscriptionResponse { subscription: Some(shown) })
     }
 
     async fn handle_delete_subscription(

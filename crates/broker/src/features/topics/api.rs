@@ -265,8 +265,10 @@ impl Session {
         };
 
         // The reply may be ahead of this node's map.
-        let map = self.cluster.map.reaching(topic.etag, deadline.within(MAP_CATCH_UP)).await;
-        let map = map.unwrap_or_else(|| self.cluster.map.current());
+        let reached = self.cluster.map.reaching(topic.etag, deadline.within(MAP_CATCH_UP)).await;
+        self.begin_new_records(&map, topic.id, deadline).await;
+
+        let map = reached.unwrap_or_else(|| self.cluster.map.current());
         let mut settings = map.topic_settings(&topic);
         settings.deduplication_window_ms = window_ms.unwrap_or(settings.deduplication_window_ms);
         Ok(v1::UpdateTopicResponse { topic: Some(to_wire(&topic, settings, &map)) })
