@@ -20,13 +20,21 @@ use crate::session::Session;
 /// How long a change waits for the partitions' leaders, so that one without a quorum doesn't make it time out.
 const BEGINNING_TIMEOUT: Duration = Duration::from_millis(2_500);
 
-/// The partitions that record their handled messages in `after`, but not in `before`. A topic that is being imported
-/// is left out, because it gets the record from its source.
-fn newly_recording(before: &ClusterMap, after: &ClusterMap) -> Vec<Partition> {
-    let old: BTreeSet<TopicId> = before.recording_topics().collect();
-    let new: BTreeSet<TopicId> = after.recording_topics().filter(|id| !after.is_importing(*id)).collect();
-    let topics = new.difference(&old).filter_map(|id| after.topic_by_id(*id));
-    topics.flat_map(|topic| Partition::all(topic).unwrap_or_default()).collect()
+/// The topics that record their handled messages because `topic` is a queue: itself, and its dead-letter topics.
+fn recording_for(map: &ClusterMap, topic: TopicId) -> BTreeSet<TopicId> {
+    if !map.starts_at_unhandled(topic) {
+        return BTreeSet::new();
+    }
+    let dead_letters = map.subscriptions_of(topic).iter().filter_map(|it| Some(it.dead_letter.as_ref()?.topic));
+    dead_letters.chain([topic]).collect()
+}
+
+/// The partitions that record their handled messages for `topic` in `after`, but not in `before`. A topic that is being
+/// imported is left out, because it gets the record from its source.
+fn newly_recording(before: &ClusterMap, after: &ClusterMap, topic: TopicId) -> Vec<Partition> {
+    let old = recording_for(before, topic);
+    let added = recording_for(after, topic).into_iter().filter(|id| !old.contains(id) && !after.is_importing(*id));
+    added.filter_map(|id| after.topic_by_id(id)).flat_map(|added| Partition::all(added).unwrap_or_default()).collect()
 }
 
 impl Session {
@@ -36,8 +44,7 @@ impl Session {
     ///
     /// A failure is ignored, because the cleanup then begins the record. At worst, it reports handled jobs.
     pub(crate) async fn begin_new_records(&self, before: &ClusterMap, topic: TopicId, deadline: Deadline) {
-        let map = self.cluster.map.current();
-        let partitions = if map.starts_at_unhandled(topic) { newly_recording(before, &map) } else { Vec::new() };
+        let partitions = newly_recording(before, &self.cluster.map.current(), topic);
         if partitions.is_empty() {
             return;
         }
