@@ -32,8 +32,8 @@ impl DispatchLoop {
         }
     }
 
-    async fn read_next(&mut self) -> Result<bool, End> {
-        let Progress { log_start, stable: end, end: log_end, deletions, .. } = *self.progress.borrow_and_update();
+    /// Drops the messages that were trimmed or deleted since the last call. `deletions` counts the log's deletions.
+    fn follow_removals(&mut self, log_start: Offset, deletions: u64) {
         if log_start > self.log_start || deletions > self.deletions {
             // A dead letter that waits for a permission or for its topic may have lost its message.
             self.letters_at.get_or_insert_with(Instant::now);
@@ -47,6 +47,11 @@ impl DispatchLoop {
             let group = self.group.clone();
             self.dispatcher.delete(|offset| group.is_deleted(offset));
         }
+    }
+
+    async fn read_next(&mut self) -> Result<bool, End> {
+        let Progress { log_start, stable: end, end: log_end, deletions, .. } = *self.progress.borrow_and_update();
+        self.follow_removals(log_start, deletions);
 
         self.dispatcher.set_end(Lane::LOG, LanePosition::at(end));
         self.resume_lanes(end);
