@@ -202,8 +202,8 @@ impl Model {
     /// The messages that a consumer may get next.
     ///
     /// In an ordered subscription, a key has one message in flight, and a failed message blocks its key, except
-    /// for a higher priority once the retry is due. A message waits for the earlier ones of its key, unless a priority,
-    /// a delay or a redrive overrides the order.
+    /// for a higher priority once the retry is due. Until then, it blocks even the due retries of its key. A message
+    /// waits for the earlier ones of its key, unless a priority, a delay or a redrive overrides the order.
     pub(crate) fn deliverable(&self, subscription: &Subscription) -> Vec<Place> {
         let is_wanted = |entry: &Entry, content: &Content| subscription.takes(entry, content) == Some(true);
         let waits_for_key = |place: Place, entry: &Entry, content: &Content| {
@@ -217,9 +217,9 @@ impl Model {
                 let is_in_order = has_same_lane && !entry.is_redriven && !other_entry.is_redriven;
                 let rank = |it: &Content| (it.priority, it.deliver_at_ms.is_some());
                 let goes_first = rank(content) > rank(other_content) || (entry.is_redriven && place < other);
-                let overtakes_retry = other_entry.retry_at_ms <= self.now_ms && goes_first;
-                let has_failed = other_entry.failed_attempts > entry.failed_attempts && !overtakes_retry;
-                let is_begun = other_entry.state == State::Held || has_failed;
+                let awaits_retry = other_entry.retry_at_ms > self.now_ms;
+                let has_failed = other_entry.failed_attempts > entry.failed_attempts && !goes_first;
+                let is_begun = other_entry.state == State::Held || awaits_retry || has_failed;
                 is_begun || (is_in_order && other < place && entry.failed_attempts == 0)
             })
         };
