@@ -82,9 +82,10 @@ impl Run {
 
     /// Compares until nothing differs. Figures come from background work, so they may take some time to agree.
     async fn await_agreement(&mut self, scope: Scope) -> Result<(), Mismatch> {
+        // Copies can take long to pass a full queue, and the figures can only agree afterwards.
+        self.catch_up().await?;
         let began = Instant::now();
         loop {
-            self.catch_up().await?;
             let mismatches = self.compare(scope).await?;
             // A known fault that leaves the model in step doesn't get the whole time, because every audit would wait.
             let is_final = |mismatch: &Mismatch| match self.harmless_fault(mismatch) {
@@ -95,6 +96,7 @@ impl Run {
                 return self.judge(mismatches);
             }
             sleep(Duration::from_millis(400) + began.elapsed() / 2).await;
+            self.catch_up().await?;
         }
     }
 

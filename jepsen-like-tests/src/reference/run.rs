@@ -276,7 +276,7 @@ impl Run {
 
     /// Waits until the broker has done the background work that the model expects, apart from the cleanup.
     pub(super) async fn catch_up(&mut self) -> Result<(), Mismatch> {
-        let began = Instant::now();
+        let mut began = Instant::now();
         loop {
             self.pass_time().await;
             // Retention may remove a message just after its post, so the posts of known messages come first. A post
@@ -302,6 +302,9 @@ impl Run {
             let to_pull = self.model.subscriptions.values().filter(|it| !awaits_copies && self.model.needs_pull(it));
             for name in Vec::from_iter(to_pull.map(|subscription| subscription.name)) {
                 self.pull_and_release(name).await?;
+                // The pull ends messages, which can make room in a full queue. A waiting copy or dead letter couldn't
+                // arrive any earlier, so the broker's time for it begins now.
+                began = Instant::now();
             }
             self.await_background_ends().await;
 
