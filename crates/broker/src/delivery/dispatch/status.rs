@@ -230,7 +230,7 @@ impl Dispatch {
         let uncounted = depth.accuracy.may_be_more.then(|| counter.first_offset());
         let in_lanes = depth.offsets.iter().map(|offsets| offsets.start);
         let lowest_owed = in_lanes.chain(first.unwrap_or(position)).chain(uncounted).min();
-        BacklogCount { depth, accuracy, position, lowest_owed, sample }
+        BacklogCount { depth, accuracy, position, lowest_owed, sample }.with_position_in_backlog()
     }
 
     /// Applies a subscription's filter to its backlog. Returns whether it was evaluated for all messages; `None` if
@@ -282,6 +282,18 @@ impl Dispatch {
         let handle = self.existing(group, subscription).filter(|handle| !handle.commands.is_closed())?;
         let gauges = *handle.gauges.borrow();
         Some((gauges, handle.consumer_stats.report(now_ms)))
+    }
+}
+
+impl BacklogCount {
+    /// Moves the position past the settled messages that have a priority or a delay. The log's own lane holds their
+    /// offsets as unsettled until it is stored that an actor has read past them, and a paused subscription doesn't
+    /// read. An inexact count may have missed a message, so it leaves the position as it is.
+    fn with_position_in_backlog(mut self) -> Self {
+        if self.depth.accuracy.is_exact() {
+            self.position = self.position.zip(self.lowest_owed).map(|(position, lowest)| position.max(lowest));
+        }
+        self
     }
 }
 
