@@ -64,6 +64,12 @@ impl SubscriptionSnapshot {
 
         let (mut snapshot, mut skipped): (Self, BTreeMap<u32, Arc<OffsetFilter>>) =
             codec::decode(what, VERSION_WITH_SKIPS, SNAPSHOT_BYTES_MAX, encoded)?;
+        // Encoding a list briefly expands its runs, to several hundred times their size.
+        if let Some(size) = skipped.values().map(|it| it.listed.bytes()).find(|size| *size > SKIPS_BYTES_MAX) {
+            let detail = format!("a list of skipped messages has {size} bytes, the limit is {SKIPS_BYTES_MAX}");
+            return Err(CodecError::Malformed { what, detail });
+        }
+
         for (index, partition) in &mut snapshot.partitions {
             partition.skipped = skipped.remove(index);
         }
@@ -277,6 +283,18 @@ mod tests {
         let command = restore.encode();
         assert_eq!(PartitionCommand::decode(&command), Ok(restore));
         insta::assert_snapshot!("snapshot_with_skips", format!("{encoded:x}\n{command:x}"));
+    }
+
+    #[test]
+    fn a_snapshot_with_a_longer_list_than_any_node_writes_is_rejected() {
+        let range = Offset::ZERO..Offset::new(1 << 20);
+        let mut listed = OffsetSet::default();
+        (0..1 << 20).step_by(16).for_each(|offset| listed.insert(Offset::new(offset)));
+        let snapshot = Snapshot::default().with_skipped(Arc::new(OffsetFilter { range, listed, skips_listed: true }));
+
+        let whole = SubscriptionSnapshot { topic: TopicId::new(7), partitions: BTreeMap::from([(0, snapshot)]) };
+        let refused = SubscriptionSnapshot::decode(&whole.encode()).expect_err("the list has 128 KiB");
+        assert!(refused.to_string().contains("the limit is 65536"), "{refused}");
     }
 
     #[test]
