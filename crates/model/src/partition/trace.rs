@@ -90,7 +90,7 @@ pub enum Event {
     DeadLettered(String),
     /// Not delivered before its expiry.
     Expired,
-    /// Not matched by the filter, or deleted.
+    /// Not matched by the filter, deleted, or a job that was handled before the subscription was created.
     Skipped,
     /// The filter or the route failed with this error, which may be empty.
     Failed(String),

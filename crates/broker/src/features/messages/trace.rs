@@ -299,7 +299,10 @@ fn described(time_ms: Option<u64>, happened: Event) -> v1::TraceEvent {
         Event::Committed => event("acknowledged", time_ms, "by a transaction or route"),
         Event::DeadLettered(error) => event("dead_lettered", time_ms, why(error)),
         Event::Expired => event("expired", time_ms, ""),
-        Event::Skipped => event("skipped", time_ms, "the filter doesn't match, or the message was deleted"),
+        Event::Skipped => {
+            let why = "the filter doesn't match, the message was deleted, or it was handled before in a queue";
+            event("skipped", time_ms, why)
+        }
         Event::Failed(error) if error.is_empty() => event("failed", time_ms, "the filter fails"),
         Event::Failed(error) => event("failed", time_ms, format!("{error:?}")),
         Event::Settled => event("settled", time_ms, "acknowledged, expired or skipped"),
