@@ -32,6 +32,9 @@ const DUE_TIME_MARGIN_MS: u64 = 3_000;
 /// The broker's periodic tasks run once a second, and have noticed a change after this time.
 pub(super) const NOTICE_TIME: Duration = Duration::from_millis(2_500);
 
+/// A leader that waits for a delayed message reads the clock at least this often, and only then notices a jump.
+const CLOCK_CHECK_MS: u64 = 5_000;
+
 /// A step that takes longer has hung.
 const STEP_TIME_MAX: Duration = Duration::from_secs(900);
 
@@ -268,8 +271,16 @@ impl Run {
 
             self.driver.advance_clocks(jump_ms).await;
             left_ms -= jump_ms;
+            let noticed_ms = self.driver.now_ms() + CLOCK_CHECK_MS;
             sleep(NOTICE_TIME).await;
             self.catch_up().await?;
+
+            // Neither a post nor the backlog shows when a leader has skipped a due message. A seek, a pause, a restart
+            // or a new filter must not come before the leader has noticed the jump and committed that skip.
+            if next_ms.is_some_and(|due_ms| due_ms <= noticed_ms) {
+                sleep(Duration::from_millis(noticed_ms.saturating_sub(self.driver.now_ms())) + NOTICE_TIME).await;
+                self.catch_up().await?;
+            }
         }
         Ok(())
     }
