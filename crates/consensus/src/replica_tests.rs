@@ -147,6 +147,29 @@ async fn the_remaining_voters_elect_a_leader_during_joint_consensus() {
     assert!(cluster.group(cluster.leader().await).has_working_leader());
 }
 
+/// The leaving replica may have the only readable copy of the few entries that the learner lacks.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_learner_that_lacks_a_few_entries_from_before_the_membership_change_is_still_catching_up() {
+    let mut cluster = Cluster::start().await;
+    cluster.publish_through_leader(10).await;
+    cluster.join(4).await;
+    let leader = cluster.leader().await;
+    let target = [leader, 1 + leader % 3, 4].map(replica_of);
+    assert_eq!(cluster.group(leader).change_replicas(&target, None).await, Ok(Change::UnderWay));
+    wait_until_end(&cluster.group(4), 10).await;
+
+    // The learner stops, and misses a message and a membership entry that keeps the voters as they are.
+    cluster.kill(4);
+    wait_until(|| !cluster.nodes[&leader].groups.reachable(NodeId::new(4))).await;
+    cluster.publish_through_leader(1).await;
+    let voters: BTreeSet<u64> = NODES.into_iter().map(|node| replica_of(node).id.get()).collect();
+    cluster.group(leader).raft().change_membership(voters, true).await.unwrap();
+    cluster.publish_through_leader(1).await;
+
+    let change = cluster.group(leader).change_replicas(&target, None).await;
+    assert!(matches!(change, Ok(Change::CatchingUp { .. })), "{change:?}");
+}
+
 /// The old replica is no longer a voter when the move is cancelled, and its node never returns.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_move_is_undone_although_the_old_replica_is_down() {

@@ -108,7 +108,7 @@ impl RaftGroup {
     /// See [`ChangeError`].
     pub async fn change_replicas(&self, target: &[Replica], returning: Option<Replica>) -> Result<Change, ChangeError> {
         let wanted: BTreeSet<u64> = target.iter().map(|replica| replica.id.get()).collect();
-        let MembershipStatus { membership, committed, lag } = self.membership_status()?;
+        let MembershipStatus { membership, committed, lag, has_older_entries } = self.membership_status()?;
         let members: BTreeMap<u64, Member> = membership.nodes().map(|(id, member)| (*id, *member)).collect();
         let voters = membership.get_joint_config();
         if voters.len() == 1 && voters[0] == wanted && members.len() == wanted.len() {
@@ -131,7 +131,9 @@ impl RaftGroup {
         let is_returning = |id: &u64| returning.is_some_and(|replica| replica.id.get() == *id);
         let joining: BTreeSet<u64> = wanted.iter().copied().filter(|id| !votes(id) && !is_returning(id)).collect();
         let entries = joining.iter().map(|id| lag.get(id).copied().unwrap_or(u64::MAX)).max().unwrap_or_default();
-        if entries > CAUGHT_UP_ENTRIES {
+        // Even a small lag must not include entries from before the move. The leaving replica may have their only
+        // readable copy, and is deleted when the move ends.
+        if entries > CAUGHT_UP_ENTRIES || !joining.is_subset(&has_older_entries) {
             self.inner.peers.throttle().add(&joining, self.status().last_log_index);
             return Ok(Change::CatchingUp { entries });
         }
@@ -197,10 +199,15 @@ impl RaftGroup {
         // A member that never responded has no entry, because its lag is unknown.
         let lag =
             replication.iter().filter_map(|(id, matched)| Some((*id, end.saturating_sub(matched.as_ref()?.index + 1))));
+
+        let changed_at = metrics.membership_config.log_id().as_ref().map(|id| id.index);
+        let has_older_entries =
+            replication.iter().filter(|(_, matched)| matched.as_ref().map(|id| id.index) >= changed_at);
         Ok(MembershipStatus {
             membership: metrics.membership_config.membership().clone(),
             committed: metrics.membership_config == metrics.committed_membership_config,
             lag: lag.collect(),
+            has_older_entries: has_older_entries.map(|(id, _)| *id).collect(),
         })
     }
 
@@ -253,4 +260,6 @@ struct MembershipStatus {
     committed: bool,
     /// Committed entries that each member lacks, apart from the most recent.
     lag: BTreeMap<u64, u64>,
+    /// The members that have the whole log up to the entry of the newest membership.
+    has_older_entries: BTreeSet<u64>,
 }
