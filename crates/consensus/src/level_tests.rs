@@ -11,7 +11,7 @@ use crate::ProposeError;
 use crate::cluster_tests::{Cluster, GROUP, TEST_TIMEOUT, append, replica_of};
 
 /// A command of a newer version.
-const UNKNOWN: Bytes = Bytes::from_static(&[77, 1, 2, 3]);
+const UNKNOWN: Bytes = Bytes::from_static(&[127, 1, 2, 3]);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_is_not_proposed_until_all_nodes_support_it() {
@@ -45,7 +45,7 @@ async fn a_replica_stops_applying_at_an_unknown_command() {
     let failed =
         tokio::time::timeout(TEST_TIMEOUT, failure.wait_for(Option::is_some)).await.expect("it goes on").unwrap();
     let text = failed.clone().unwrap();
-    assert!(text.contains("command of a newer version (kind 77)"), "{text}");
+    assert!(text.contains("command of a newer version (kind 127)"), "{text}");
     drop(failed);
     assert!(cluster.group(leader).propose(append("later")).await.is_err(), "nothing is applied behind it");
 }

@@ -226,7 +226,7 @@ async fn reading_purged_records_fails_with_before_log_start() {
 async fn an_index_that_contradicts_the_log_is_an_error() {
     let mut partition = Partition::new().await;
     partition.entry(EntryKind::Blank, &Bytes::new());
-    partition.entry(EntryKind::Command, &Bytes::from_static(&[77, 1, 2]));
+    partition.entry(EntryKind::Command, &Bytes::from_static(&[127, 1, 2]));
     let reader = partition.reader();
     let claim = |accepted, base| IndexBlock {
         accepted,
