@@ -1,15 +1,16 @@
 //! Arbitrary commands for a partition.
 
+use quorate_model::partition::OffsetFilter;
 use quorate_model::partition::block::{Block, CopiedBatch};
 use quorate_model::partition::commit::GroupCommit;
 use quorate_model::partition::import::{ImportStep, ImportedBatch};
 use quorate_model::partition::jobs::JobsStep;
 use quorate_model::partition::rewrite::{CleanupStep, Replaced, RewriteKindStep};
 use quorate_model::partition::schedules::ScheduleStep;
-use quorate_model::partition::subscription::EndsStep;
 use quorate_model::partition::subscription::deliver::{
     Credits, DeliverySettings, DispatchLimits, Dispatcher, LeaseId, SessionId,
 };
+use quorate_model::partition::subscription::{EndsStep, Snapshot};
 use quorate_model::{
     Command, MachineKind, PartitionCommand, PartitionId, PartitionMachine, Retention, RetryPolicy, SubscriptionId,
     TopicId,
@@ -22,6 +23,7 @@ use super::{Group, Run};
 
 const STEPS: usize = 80;
 const IMPORT_STEPS: usize = 10;
+const RESTORE_WITH_SKIPS_TAG: u8 = 77;
 
 type Make = fn(&mut Generator) -> PartitionCommand;
 
@@ -53,6 +55,7 @@ const COMMANDS: &[Make] = &[
         request: g.value(""),
         snapshot: g.value(""),
     },
+    restore_with_skips,
     |g| PartitionCommand::Delete { ranges: g.value("") },
     |g| PartitionCommand::DeleteTracked { ranges: g.value("") },
     |g| PartitionCommand::Transact(g.value("")),
@@ -104,6 +107,15 @@ const PARTITION: PartitionId = PartitionId::new(TopicId::new(1), 0);
 
 fn append(g: &mut Generator) -> PartitionCommand {
     PartitionCommand::Append { time_ms: g.value("time_ms"), batch: g.batch() }
+}
+
+/// A snapshot's own serialisation leaves out its skipped messages, so this builds the command from its encoding.
+fn restore_with_skips(g: &mut Generator) -> PartitionCommand {
+    let fields: (SubscriptionId, u64, Snapshot, OffsetFilter) =
+        (g.value("subscription"), g.value(""), g.value(""), g.value(""));
+    let mut encoded = vec![RESTORE_WITH_SKIPS_TAG];
+    encoded.extend(bincode::serde::encode_to_vec(fields, bincode::config::standard()).unwrap());
+    PartitionCommand::decode(&encoded.into()).unwrap()
 }
 
 fn coordinate(g: &mut Generator) -> PartitionCommand {
