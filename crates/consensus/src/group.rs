@@ -35,7 +35,7 @@ pub use errors::{ProposeError, ReadError};
 pub use leadership::{BeforeTransfer, PreparedTransfer, TransferError};
 pub use queue::{Counted, Exempt, QueueLimits};
 pub use reading::Piece;
-pub use replicas::{Change, ChangeError};
+pub use replicas::{Change, ChangeError, Incoming};
 pub use status::{Counts, GroupStatus, Leadership, Marks, Progress};
 pub(crate) use voting::Restore;
 

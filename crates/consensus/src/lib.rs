@@ -81,8 +81,8 @@ pub use cluster_time::ClusterTime;
 pub use detection::DetectionSettings;
 pub use env::{Accepted, BoxIo, DiskSpace, Env, Io, Listener};
 pub use group::{
-    BeforeTransfer, Change, ChangeError, Counted, Counts, Exempt, GroupStatus, Leadership, Marks, PendingReply, Piece,
-    PreparedTransfer, Progress, ProposeError, QueueLimits, RaftGroup, ReadError, TransferError,
+    BeforeTransfer, Change, ChangeError, Counted, Counts, Exempt, GroupStatus, Incoming, Leadership, Marks,
+    PendingReply, Piece, PreparedTransfer, Progress, ProposeError, QueueLimits, RaftGroup, ReadError, TransferError,
 };
 pub use groups::{GroupSpec, GroupsConfig, OpenGroupError, Peer, RaftGroups};
 pub use network::repeats::Repeats;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use quorate_model::{NodeId, Replica};
 
-use crate::Change;
 use crate::cluster_tests::{Cluster, GROUP, NODES, TEST_TIMEOUT, contents, replica_of, wait_until_end};
+use crate::{Change, Incoming};
 
 impl Cluster {
     /// Calls `change_replicas` on the current leader until `nodes` are the members.
@@ -17,13 +17,13 @@ impl Cluster {
         self.change_with(nodes, None).await;
     }
 
-    async fn change_with(&self, nodes: &[u64], returning: Option<Replica>) {
+    async fn change_with(&self, nodes: &[u64], incoming: Option<Incoming>) {
         let target: Vec<Replica> = nodes.iter().copied().map(replica_of).collect();
         let steps = async {
             loop {
                 let leader = self.leader().await;
                 // After an error, the next leader continues the change.
-                if self.group(leader).change_replicas(&target, returning).await == Ok(Change::Done) {
+                if self.group(leader).change_replicas(&target, incoming).await == Ok(Change::Done) {
                     return;
                 }
                 tokio::task::yield_now().await;
@@ -170,6 +170,38 @@ async fn a_learner_that_lacks_a_few_entries_from_before_the_membership_change_is
     assert!(matches!(change, Ok(Change::CatchingUp { .. })), "{change:?}");
 }
 
+/// The two voters that stay commit the new membership alone, but their copies of an entry may be damaged.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_is_not_done_while_the_new_voter_lacks_an_entry_that_the_old_replica_has() {
+    let mut cluster = Cluster::start().await;
+    cluster.publish_through_leader(10).await;
+    cluster.join(4).await;
+    let leader = cluster.leader().await;
+    let nodes = [leader, 1 + leader % 3, 4];
+    let target = nodes.map(replica_of);
+    let incoming = Some(Incoming::New(replica_of(4).id));
+    assert_eq!(cluster.group(leader).change_replicas(&target, incoming).await, Ok(Change::UnderWay));
+    wait_until_end(&cluster.group(4), 10).await;
+
+    // The learner has caught up, and then misses a message and the change of voters.
+    cluster.kill(4);
+    cluster.publish_through_leader(1).await;
+    let voters: BTreeSet<u64> = target.iter().map(|replica| replica.id.get()).collect();
+    cluster.group(leader).raft().change_membership(voters, true).await.unwrap();
+    cluster.publish_through_leader(1).await;
+
+    // One step would remove the old replica, and the next would report that the change is done.
+    for _ in 0..3 {
+        assert_eq!(cluster.group(leader).change_replicas(&target, incoming).await, Ok(Change::UnderWay));
+    }
+    cluster.publish_through_leader(1).await;
+    cluster.expect(&NODES, 13).await;
+
+    cluster.start_node(4, 104).await;
+    cluster.change_with(&nodes, incoming).await;
+    cluster.expect(&nodes, 13).await;
+}
+
 /// The old replica is no longer a voter when the move is cancelled, and its node never returns.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_move_is_undone_although_the_old_replica_is_down() {
@@ -181,7 +213,7 @@ async fn a_move_is_undone_although_the_old_replica_is_down() {
     cluster.change_to(&[stay[0], stay[1], 4]).await;
     cluster.kill(4);
 
-    cluster.change_with(&NODES, Some(replica_of(down))).await;
+    cluster.change_with(&NODES, Some(Incoming::Returning(replica_of(down).id))).await;
     cluster.publish_through_leader(10).await;
     cluster.expect(&stay, 20).await;
     assert_eq!(cluster.group(cluster.leader().await).members(), NODES.map(replica_of));

@@ -37,6 +37,17 @@ pub enum Change {
     UnderWay,
 }
 
+/// The replica that gains a vote in a membership change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Incoming {
+    /// A new replica that replaces another. The old replica stays a member until the new one has every entry that was
+    /// committed with the old one's vote, because the old one may have the only readable copy of such an entry.
+    New(ReplicaId),
+    /// The old replica of a cancelled move. It becomes a voter again without catching up, because its node may never
+    /// return.
+    Returning(ReplicaId),
+}
+
 /// Why a membership change made no progress. Safe to retry.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ChangeError {
@@ -101,12 +112,9 @@ impl RaftGroup {
     /// joint-consensus change swaps the voters. A leader that is being removed transfers its leadership first. Safe to
     /// repeat, also on the next leader.
     ///
-    /// `returning` is the old replica of a cancelled move. It becomes a voter again without catching up, because its
-    /// node may never return.
-    ///
     /// # Errors
     /// See [`ChangeError`].
-    pub async fn change_replicas(&self, target: &[Replica], returning: Option<Replica>) -> Result<Change, ChangeError> {
+    pub async fn change_replicas(&self, target: &[Replica], incoming: Option<Incoming>) -> Result<Change, ChangeError> {
         let wanted: BTreeSet<u64> = target.iter().map(|replica| replica.id.get()).collect();
         let MembershipStatus { membership, committed, lag, has_older_entries } = self.membership_status()?;
         let members: BTreeMap<u64, Member> = membership.nodes().map(|(id, member)| (*id, *member)).collect();
@@ -128,11 +136,10 @@ impl RaftGroup {
 
         // The learners catch up at a limited rate.
         let votes = |id: &u64| voters.iter().any(|config| config.contains(id));
-        let is_returning = |id: &u64| returning.is_some_and(|replica| replica.id.get() == *id);
+        let is_returning = |id: &u64| incoming == Some(Incoming::Returning(ReplicaId::new(*id)));
         let joining: BTreeSet<u64> = wanted.iter().copied().filter(|id| !votes(id) && !is_returning(id)).collect();
         let entries = joining.iter().map(|id| lag.get(id).copied().unwrap_or(u64::MAX)).max().unwrap_or_default();
-        // Even a small lag must not include entries from before the move. The leaving replica may have their only
-        // readable copy, and is deleted when the move ends.
+        // A learner that is stuck before an unreadable entry has a small lag in a quiet group, but must not vote.
         if entries > CAUGHT_UP_ENTRIES || !joining.is_subset(&has_older_entries) {
             self.inner.peers.throttle().add(&joining, self.status().last_log_index);
             return Ok(Change::CatchingUp { entries });
@@ -144,24 +151,39 @@ impl RaftGroup {
         }
         self.inner.peers.throttle().remove(&wanted);
 
-        // A leader that is being removed passes its leadership on, and its successor continues the change.
-        let me = self.inner.replica.get();
-        if !wanted.contains(&me) {
-            let successors = target.iter().filter(|replica| votes(&replica.id.get()) && self.can_take_over(replica.id));
-            let successor = successors.min_by_key(|replica| lag.get(&replica.id.get()).copied().unwrap_or(u64::MAX));
-            if let Some(successor) = successor {
-                self.transfer_leader(Some(successor.id)).await?;
-                return Ok(Change::UnderWay);
-            }
-            // No target replica can take over yet. Make them voters first, and transfer in a later step.
-            let both = wanted.iter().copied().chain([me]).collect();
-            return self.change_membership(ChangeMembers::ReplaceAllVoters(both), false).await;
+        if !wanted.contains(&self.inner.replica.get()) {
+            return self.leave_as_leader(target, &membership, &lag).await;
         }
-        if voters.len() == 1 && voters[0] == wanted {
-            let left_over = members.into_keys().filter(|id| !wanted.contains(id)).collect();
-            return self.change_membership(ChangeMembers::RemoveNodes(left_over), false).await;
+        if voters.len() > 1 || voters[0] != wanted {
+            // A replaced voter stays as a learner, so that its node still hears from the leader during the next step.
+            let retain = matches!(incoming, Some(Incoming::New(_)));
+            return self.change_membership(ChangeMembers::ReplaceAllVoters(wanted), retain).await;
         }
-        self.change_membership(ChangeMembers::ReplaceAllVoters(wanted), false).await
+        if matches!(incoming, Some(Incoming::New(new)) if !has_older_entries.contains(&new.get())) {
+            return Ok(Change::UnderWay);
+        }
+        let left_over = members.into_keys().filter(|id| !wanted.contains(id)).collect();
+        self.change_membership(ChangeMembers::RemoveNodes(left_over), false).await
+    }
+
+    /// Passes on the leadership of a replica that isn't in `target`. Its successor continues the change.
+    async fn leave_as_leader(
+        &self,
+        target: &[Replica],
+        membership: &Membership,
+        lag: &BTreeMap<u64, u64>,
+    ) -> Result<Change, ChangeError> {
+        let votes = |replica: &Replica| membership.voter_ids().any(|id| id == replica.id.get());
+        let successors = target.iter().filter(|replica| votes(replica) && self.can_take_over(replica.id));
+        let successor = successors.min_by_key(|replica| lag.get(&replica.id.get()).copied().unwrap_or(u64::MAX));
+        if let Some(successor) = successor {
+            self.transfer_leader(Some(successor.id)).await?;
+            return Ok(Change::UnderWay);
+        }
+
+        // No target replica can take over yet. Make them voters first, and transfer in a later step.
+        let both = target.iter().map(|replica| replica.id.get()).chain([self.inner.replica.get()]).collect();
+        self.change_membership(ChangeMembers::ReplaceAllVoters(both), false).await
     }
 
     /// Whether a majority of the `wanted` voters, and all `joining` ones, are reachable and have caught up. `lag` has

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
-use quorate_consensus::{Change, ChangeError, RaftGroup};
-use quorate_model::{MetaCommand, MetaReply, PartitionState, ReplicaCommand, ReplicaId};
+use quorate_consensus::{Change, ChangeError, Incoming, RaftGroup};
+use quorate_model::{MetaCommand, MetaReply, Move, PartitionState, ReplicaCommand, ReplicaId};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
@@ -57,9 +57,9 @@ async fn resume_all(cluster: &Arc<Cluster>, readiness: &Readiness) -> Wake {
 /// Advances a move until it has to wait. A failed step is retried, here or by the next leader.
 async fn resume(cluster: &Cluster, group: RaftGroup, state: &PartitionState) {
     let target = state.target();
-    let returning = state.moving.filter(|moving| moving.turned_back).and_then(|moving| moving.leaving);
+    let incoming = state.moving.and_then(incoming);
     for _ in 0..STEPS_AT_ONCE {
-        let changed = group.change_replicas(&target, returning).await;
+        let changed = group.change_replicas(&target, incoming).await;
         // Nodes that are down have findings of their own.
         let is_expected = |error: &&ChangeError| matches!(error, ChangeError::NotLeader | ChangeError::NoMajority);
         let failure = changed.as_ref().err().filter(|error| !is_expected(error) && group.has_working_leader());
@@ -75,6 +75,15 @@ async fn resume(cluster: &Cluster, group: RaftGroup, state: &PartitionState) {
             Err(error) => return debug!(group = %group.id(), %error, "replicas can't be changed now"),
         }
     }
+}
+
+/// The replica that takes another's vote in a move. A move that only adds or only removes a replica has none.
+fn incoming(moving: Move) -> Option<Incoming> {
+    let old = moving.leaving?;
+    if moving.turned_back {
+        return Some(Incoming::Returning(old.id));
+    }
+    moving.joining.map(|new| Incoming::New(new.id))
 }
 
 /// Tells the metadata group that a move is finished, and which replicas vote now.
