@@ -5,3 +5,4 @@ pub(crate) mod convert;
 mod deleted_subscriptions;
 mod new_records;
 pub(crate) mod options;
+mod partition_steps;

@@ -4,21 +4,15 @@
 //! in between from the subscriptions' positions, which a seek, a new filter or a deletion may have changed by then.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use futures::stream::{self, StreamExt};
+use futures::FutureExt as _;
 use quorate_model::partition::jobs::JobsStep;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::{ClusterMap, PartitionCommand, TopicId};
 
 use crate::platform::deadline::Deadline;
-use crate::platform::limits::PEER_CALLS_AT_ONCE;
 use crate::platform::partition::Partition;
-use crate::routing::router::Routing;
 use crate::session::Session;
-
-/// How long a change waits for the partitions' leaders, so that one without a quorum doesn't make it time out.
-const BEGINNING_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The topics that record their handled messages because `topic` is a queue: itself, and its dead-letter topics.
 fn recording_for(map: &ClusterMap, topic: TopicId) -> BTreeSet<TopicId> {
@@ -42,21 +36,19 @@ impl Session {
     /// queue, and those of its dead-letter topics. `before` is a map from before the change, which this node's present
     /// map must include.
     ///
-    /// A failure is ignored, because the cleanup then begins the record. At worst, it reports handled jobs.
+    /// A failure is only logged, because the cleanup then begins the record. At worst, it reports handled jobs.
     pub(crate) async fn begin_new_records(&self, before: &ClusterMap, topic: TopicId, deadline: Deadline) {
         let partitions = newly_recording(before, &self.cluster.map.current(), topic);
         if partitions.is_empty() {
             return;
         }
 
-        // A leader whose map lacks the change would treat the new record as that of a former queue.
-        let deadline = deadline.within(BEGINNING_TIMEOUT.min(deadline.remaining() / 2));
-        self.cluster.wait_for_all_maps(deadline).await;
-
-        let begin = |partition: Partition| async move {
-            let command = PartitionCommand::Cleanup(CleanupStep::Jobs(JobsStep::Record(true))).encode();
-            let _ = self.cluster.router.execute(partition.target(), command, Routing::Forward, deadline).await;
+        // The leaders must have the new map, or they would treat the new record as that of a former queue.
+        let begin = |partition: Partition, deadline: Deadline| {
+            let command = PartitionCommand::Cleanup(CleanupStep::Jobs(JobsStep::Record(true)));
+            async move { self.commit_step(&partition, command, deadline).await }.boxed()
         };
-        stream::iter(partitions).for_each_concurrent(PEER_CALLS_AT_ONCE, begin).await;
+        let consequence = "the record of handled jobs begins late, so a queue may report handled jobs as unhandled";
+        self.run_in_partitions(partitions, consequence, deadline, begin).await;
     }
 }
