@@ -13,7 +13,7 @@ use super::resources::{ACK_DEADLINE_MS, duration};
 use super::{DONE, Driver, Reply};
 use crate::reference::mismatch::Mismatch;
 use crate::reference::model::{Answer, Delivery, Marker, Model, Outcome, Place};
-use crate::reference::operations::{Action, Consumer, Name};
+use crate::reference::operations::{Action, Consumer, Name, TopicName};
 use crate::reference::run::AGREEMENT_TIME;
 
 /// How long one request waits for a message. A message that shouldn't come has this time to come.
@@ -155,14 +155,23 @@ impl Driver {
         let mut deliveries = Vec::new();
         for received in response.received_messages {
             let message = received.message.unwrap_or_default();
-            let unknown = || Refusal::new("a message that no read has shown", &message.message_id);
-            let (_, place) = self.place_of(&message.message_id).ok_or_else(unknown)?;
+            let place = self.look_up_place(&message.message_id).await?;
             self.ack_ids.insert((name, place), received.ack_id);
             // Pub/Sub shows the attempt only with a dead-letter policy.
             let attempt = u32::try_from(received.delivery_attempt).ok().filter(|attempt| *attempt > 0);
             deliveries.push(Delivery { place, data: marker_of(&message.data), attempt, last_error: None });
         }
         Ok(deliveries)
+    }
+
+    /// Pub/Sub names a message only by its id. The driver learns ids from the logs, so it reads those again for a
+    /// message that has arrived during the pull.
+    async fn look_up_place(&mut self, message_id: &str) -> Result<Place, Refusal> {
+        if self.place_of(message_id).is_none() {
+            self.read_logs(TopicName::ALL).await.map_err(|mismatch| Refusal::new("a failed read", mismatch))?;
+        }
+        let found = self.place_of(message_id).map(|(_, place)| place);
+        found.ok_or_else(|| Refusal::new("a message that no read has shown", message_id))
     }
 
     fn ack_ids_of(&self, name: Name, places: impl Iterator<Item = Place>) -> Vec<String> {
