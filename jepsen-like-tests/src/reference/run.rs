@@ -4,7 +4,7 @@
 //! is definite. It doesn't wait for the cleanup, because a pause would hide the faults that lose jobs.
 
 use std::cell::RefCell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::driver::{Driver, Reply, simulate};
 use super::events::{Events, MessageStates};
 use super::known::KnownFaults;
 use super::mismatch::Mismatch;
-use super::model::{Answer, Delivery, MINUTE_MS, Model, Outcome, Place, Rejection};
+use super::model::{Answer, Delivery, MINUTE_MS, Model, Outcome, Place, Rejection, Totals};
 use super::operations::{Consumer, Name, Step, TopicName};
 use super::pauses::changes_handled_messages;
 use super::sequence::Sequence;
@@ -78,7 +78,7 @@ pub fn run(sequence: &Sequence, known: &KnownFaults) -> Result<Report, String> {
             busy_subscriptions: BTreeSet::new(),
             awaited_removals: BTreeSet::new(),
             new_posts: VecDeque::new(),
-            failed_total: 0,
+            totals: BTreeMap::new(),
             report: Report::default(),
         };
         match run.all_steps(&sequence).await {
@@ -104,8 +104,8 @@ pub(super) struct Run {
     awaited_removals: BTreeSet<(TopicName, Place)>,
     /// The posts that the model hasn't adopted yet, the oldest first.
     new_posts: VecDeque<(Name, Delivery)>,
-    /// The sum of the subscriptions' failed totals, when the run last waited for their ends.
-    failed_total: u64,
+    /// The totals of each subscription, when the run last waited for its ends.
+    totals: BTreeMap<Name, Totals>,
     report: Report,
 }
 
@@ -441,12 +441,24 @@ impl Run {
 
     /// Waits for the ends that no reply confirms. A leader commits them within a second.
     async fn await_background_ends(&mut self) {
-        // After a seek, a message can fail again without a change of its state.
-        let failed_total = self.model.subscriptions.values().map(|it| it.totals.failed).sum();
-        let has_failures = std::mem::replace(&mut self.failed_total, failed_total) < failed_total;
-        if self.note_transitions() || has_failures {
+        let has_new_ends = self.note_totals();
+        if self.note_transitions() || has_new_ends {
             sleep(NOTICE_TIME).await;
         }
+    }
+
+    /// Notes the totals, and returns whether a message has failed or expired since the last call. After a seek, a
+    /// message can end again without a change of its state, so only the totals show that.
+    fn note_totals(&mut self) -> bool {
+        let earlier = std::mem::take(&mut self.totals);
+        let mut has_new_ends = false;
+        for (name, subscription) in &self.model.subscriptions {
+            let old = earlier.get(name).copied().unwrap_or_default();
+            let new = subscription.totals;
+            has_new_ends |= new.failed > old.failed || new.expired > old.expired;
+            self.totals.insert(*name, new);
+        }
+        has_new_ends
     }
 
     /// Notes the changes of state since the last call, and returns whether the broker makes one in the background.
