@@ -456,6 +456,9 @@ impl Run {
             let old = earlier.get(name).copied().unwrap_or_default();
             let new = subscription.totals;
             has_new_ends |= new.failed > old.failed || new.expired > old.expired;
+            if subscription.runs_by_itself() && new != old {
+                self.busy_subscriptions.insert(*name);
+            }
             self.totals.insert(*name, new);
         }
         has_new_ends
