@@ -41,6 +41,8 @@ impl Run {
             Step::UpdateSubscription { name, change } if change.filter.is_some() => {
                 return self.prepare_filter_change(name).await;
             }
+            // A letter whose partition has room arrives in this time, and the others go on waiting.
+            _ if self.model.races_with_letter(step) => sleep(NOTICE_TIME).await,
             // Beside an older subscription, a new one gets the jobs that are reported at that moment.
             Step::CreateSubscription { topic, options, change, .. }
                 if is_queue

@@ -42,6 +42,26 @@ impl Model {
         topic.is_some_and(|topic| self.may_receive_during_step(topic))
     }
 
+    /// Whether a step drops, stops or changes a dead letter that may be on its way to a partition with room.
+    pub(crate) fn races_with_letter(&self, step: Step) -> bool {
+        self.subscriptions.values().any(|sender| {
+            let Some(policy) = sender.dead_letters else { return false };
+            // A step may overtake the letters of a subscription that has a consumer. The run adopts those afterwards.
+            let is_self_running = |name: Name| name == sender.name && sender.runs_by_itself();
+            let affects_letters = match step {
+                Step::DeleteMessage { topic, .. } | Step::Purge { topic } | Step::DeleteTopic { topic } => {
+                    topic == sender.topic
+                }
+                Step::UpdateTopic { topic, change } => topic == policy.topic && change.tiered.is_some(),
+                Step::UpdateSubscription { name, change } => is_self_running(name) && change.attempts.is_some(),
+                Step::DeleteSubscription { name } => is_self_running(name),
+                Step::Revoke { .. } | Step::SetMode { closed: true } => true,
+                _ => false,
+            };
+            affects_letters && !sender.unsent_letters.is_empty() && self.may_receive_during_step(policy.topic)
+        })
+    }
+
     /// Whether a subscription's delivery may be of a message that has arrived since the last look at the logs.
     pub(crate) fn may_be_late_arrival(&self, name: Name, place: Place) -> bool {
         let topic = self.subscriptions.get(&name).and_then(|subscription| self.topics.get(&subscription.topic));
