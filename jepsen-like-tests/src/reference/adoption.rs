@@ -96,11 +96,17 @@ pub(super) fn adopt_logs(model: &mut Model, logs: &BTreeMap<TopicName, Log>) -> 
     logs.iter().try_for_each(|(topic, log)| model.adopt_removed(*topic, &missing_in(model, *topic, log)))
 }
 
-/// Adopts what the logs show of the work that was allowed before a step. The next look at the logs judges the rest.
-pub(super) fn adopt_earlier_work(model: &mut Model, logs: &BTreeMap<TopicName, Log>, with_letters: bool) {
-    if with_letters {
-        let _ = adopt_appended(model, logs);
+/// Adopts the dead letters that have preceded a step which was sent while they were being published. `ends` are those
+/// of their topic, and tell of letters that are already removed. The next look at the logs judges the rest.
+pub(super) fn adopt_earlier_letters(model: &mut Model, logs: &BTreeMap<TopicName, Log>, ends: &[(TopicName, Place)]) {
+    let _ = adopt_appended(model, logs);
+    for (name, end) in ends {
+        let _ = adopt_unseen(model, *name, *end, logs);
     }
+}
+
+/// Adopts the removals that the logs show, and that were allowed before a step. The next look judges the rest.
+pub(super) fn adopt_earlier_removals(model: &mut Model, logs: &BTreeMap<TopicName, Log>) {
     for (topic, log) in logs {
         let mut removed = model.removable(*topic);
         removed.retain(|place| !log.contains_key(place));

@@ -3,8 +3,8 @@
 use tokio::time::sleep;
 
 use super::adoption::{
-    adopt_earlier_work, adopt_late_arrivals, adopt_removals_before_purge, allow_later_removals, apply_with_reply,
-    as_sent,
+    adopt_earlier_letters, adopt_earlier_removals, adopt_late_arrivals, adopt_removals_before_purge,
+    allow_later_removals, apply_with_reply, as_sent,
 };
 use super::driver::Reply;
 use super::mismatch::Mismatch;
@@ -60,11 +60,18 @@ impl Run {
         reply: &Reply,
         overtakes: bool,
     ) -> Result<(), Mismatch> {
+        let policy = step.subscription().and_then(|name| self.model.subscriptions.get(&name)?.dead_letters);
+        let letter_topic = policy.filter(|_| overtakes).map(|policy| policy.topic);
+        let ends = self.driver.log_ends(letter_topic.as_slice()).await?;
         let is_changing = |topic: &TopicName| overtakes || !self.model.removable(*topic).is_empty();
         let topics = Vec::from_iter(self.model.topics.keys().copied().filter(is_changing));
         let logs = self.driver.read_logs(&topics).await?;
+
         let mut preceded = self.model.clone();
-        adopt_earlier_work(&mut preceded, &logs, overtakes);
+        if overtakes {
+            adopt_earlier_letters(&mut preceded, &logs, &ends);
+        }
+        adopt_earlier_removals(&mut preceded, &logs);
 
         // A removal would make a position name another message than the one that the driver has named.
         let keeps_meaning = step.targets(&preceded) == step.targets(&self.model);

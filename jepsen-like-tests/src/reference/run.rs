@@ -388,11 +388,8 @@ impl Run {
         }
         // The logs are read one after another, so one of them may show the effect of something that another lacks.
         let all = Vec::from_iter(self.model.topics.keys().copied());
-        let mut ends = Vec::new();
-        for name in all.iter().copied().filter(|name| self.model.may_receive(*name)) {
-            let statuses = self.driver.get_topic(name).await?.partition_status;
-            ends.extend(statuses.iter().map(|it| (name, Place { partition: it.partition, offset: it.end_offset })));
-        }
+        let receiving = Vec::from_iter(all.iter().copied().filter(|name| self.model.may_receive(*name)));
+        let ends = self.driver.log_ends(&receiving).await?;
         let logs = self.driver.read_logs(&all).await?;
         if adopt_logs(&mut self.model, &logs).is_ok() {
             return Ok(());

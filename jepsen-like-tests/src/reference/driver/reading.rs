@@ -94,6 +94,16 @@ impl Driver {
         Ok(response.topic.unwrap_or_default())
     }
 
+    /// The end of each partition of these topics.
+    pub(crate) async fn log_ends(&self, topics: &[TopicName]) -> Result<Vec<(TopicName, Place)>, Mismatch> {
+        let mut ends = Vec::new();
+        for name in topics.iter().copied() {
+            let statuses = self.get_topic(name).await?.partition_status;
+            ends.extend(statuses.iter().map(|it| (name, Place { partition: it.partition, offset: it.end_offset })));
+        }
+        Ok(ends)
+    }
+
     pub(crate) async fn get_subscription(&self, name: Name) -> Result<pb::Subscription, Mismatch> {
         let request = pb::GetSubscriptionRequest { name: name.to_string(), without_status: false };
         let response: pb::GetSubscriptionResponse =
