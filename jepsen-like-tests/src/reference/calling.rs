@@ -1,5 +1,7 @@
 //! Sends one step to the broker, and finds the order of that step and the background work that explains the reply.
 
+use std::time::Duration;
+
 use tokio::time::sleep;
 
 use super::adoption::{
@@ -12,13 +14,17 @@ use super::model::{Answer, Outcome};
 use super::operations::{Step, TopicName};
 use super::run::{NOTICE_TIME, Run};
 
+/// The time in which a dead letter arrives that was on its way during a step. It is too short for retention to remove
+/// that letter.
+const LETTER_TIME: Duration = Duration::from_millis(500);
+
 impl Run {
     /// Sends a step to the broker, and applies it to the model.
     pub(super) async fn call(&mut self, step: Step, expected: Outcome) -> Result<(), Mismatch> {
         let overtakes = self.overtakes_letters(step);
         let reply = self.driver.execute(step, &self.model, expected).await?;
         if overtakes {
-            sleep(NOTICE_TIME).await;
+            sleep(LETTER_TIME).await;
         }
         let step = as_sent(&self.model, step, expected);
         if let (Step::Pull { name, .. }, Reply::Deliveries(deliveries)) = (step, &reply) {
@@ -46,6 +52,10 @@ impl Run {
         }
 
         self.apply_beside_background_work(step, &reply, overtakes).await?;
+        // The leader tries an unsent letter once a second, and only then reopens its message or takes the new topic.
+        if overtakes {
+            self.sleep_and_read(NOTICE_TIME.saturating_sub(LETTER_TIME)).await?;
+        }
 
         if let Reply::Copied { names } = reply {
             self.judge(self.unnamed_senders(&names))?;

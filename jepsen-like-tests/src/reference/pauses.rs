@@ -2,12 +2,18 @@
 //!
 //! A pause can hide a fault that loses jobs. So each pause is limited to the states that need it.
 
-use tokio::time::sleep;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::mismatch::Mismatch;
 use super::model::{Model, Rejection};
 use super::operations::{Action, Consumer, CopyMethod, Filter, Name, Step, TopicName};
 use super::run::{NOTICE_TIME, Run};
+
+/// The time between two reads during a pause. Retention closes a segment in one period and removes it in the next, so
+/// it leaves each message for at least a second.
+const READ_PAUSE: Duration = Duration::from_millis(250);
 
 fn has_handled_message(model: &Model, topic: TopicName) -> bool {
     model.topics.get(&topic).is_some_and(|topic| topic.messages.values().any(|message| message.is_handled))
@@ -84,6 +90,25 @@ impl Run {
             _ => return Ok(()),
         }
         self.catch_up().await
+    }
+
+    /// Pauses, but goes on reading the logs while messages are awaited. A post names its message only by an id, which
+    /// the driver can't learn once retention has removed the message.
+    pub(super) async fn sleep_and_read(&mut self, pause: Duration) -> Result<(), Mismatch> {
+        let end = Instant::now() + pause;
+        while Instant::now() + READ_PAUSE < end {
+            let topics = self.model.topics.keys().copied();
+            let awaiting = Vec::from_iter(topics.filter(|topic| self.model.awaited_in(*topic).is_some()));
+            if awaiting.is_empty() {
+                break;
+            }
+            sleep(READ_PAUSE).await;
+            // A post that doesn't fit yet stays, and is judged after the pause.
+            let _ = self.adopt_posts();
+            self.observe(&awaiting).await?;
+        }
+        sleep_until(end).await;
+        Ok(())
     }
 
     /// Lets a subscription that has had a consumer reach the messages that it would reach in time anyway.

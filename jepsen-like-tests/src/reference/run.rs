@@ -297,7 +297,7 @@ impl Run {
                 |topic: &TopicName| self.model.may_receive(*topic) || !self.model.removable(*topic).is_empty();
             self.observe(&Vec::from_iter(self.model.topics.keys().copied().filter(is_changing))).await?;
             if self.awaits_retention() {
-                sleep(NOTICE_TIME).await;
+                self.sleep_and_read(NOTICE_TIME).await?;
                 continue;
             }
             let posted = self.adopt_posts();
@@ -400,7 +400,7 @@ impl Run {
         adopt_logs(&mut self.model, &self.driver.read_logs(&all).await?)
     }
 
-    fn adopt_posts(&mut self) -> Result<(), Mismatch> {
+    pub(super) fn adopt_posts(&mut self) -> Result<(), Mismatch> {
         self.new_posts.extend(self.driver.take_posts(&self.model));
         while let Some((name, delivery)) = self.new_posts.front() {
             if !self.may_be_posted_between_trims(*name, delivery.place) {
