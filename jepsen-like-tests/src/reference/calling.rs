@@ -84,9 +84,16 @@ impl Run {
         adopt_earlier_removals(&mut preceded, &logs);
 
         // A removal would make a position name another message than the one that the driver has named.
-        let keeps_meaning = step.targets(&preceded) == step.targets(&self.model);
+        let targets = step.targets(&self.model);
+        let keeps_meaning = step.targets(&preceded) == targets;
         let applied = apply_with_reply(&mut self.model, step, reply);
-        if !keeps_meaning || apply_with_reply(&mut preceded, step, reply).is_err() {
+        let may_have_preceded = match (step, targets.first()) {
+            (Step::SeekToMessage { name, .. }, Some(target)) if !keeps_meaning => {
+                applied.is_ok() && preceded.adopt_seek(name, *target).is_ok()
+            }
+            _ => keeps_meaning && apply_with_reply(&mut preceded, step, reply).is_ok(),
+        };
+        if !may_have_preceded {
             return applied;
         }
 

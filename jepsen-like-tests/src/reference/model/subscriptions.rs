@@ -244,8 +244,18 @@ impl Model {
 
     /// Moves only the message's partition.
     pub(super) fn seek_to_message(&mut self, name: Name, position: usize) -> Outcome {
-        let target = self.place_for(name, position)?;
+        self.seek_to_place(name, self.place_for(name, position)?)
+    }
+
+    fn seek_to_place(&mut self, name: Name, target: Place) -> Outcome {
         self.seek(name, |place| (place.partition == target.partition).then_some(place >= target))
+    }
+
+    /// Applies a seek whose offset the driver has chosen before the latest removals. Its message may be gone too.
+    pub(crate) fn adopt_seek(&mut self, name: Name, target: Place) -> Outcome {
+        let answer = self.seek_to_place(name, target)?;
+        self.do_background_work();
+        Ok(answer)
     }
 
     /// The place of a message in a subscription's topic.
