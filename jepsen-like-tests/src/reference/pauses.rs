@@ -38,6 +38,7 @@ pub(super) fn changes_handled_messages(step: Step, before: &Model, after: &Model
 impl Run {
     /// Brings the broker into a state in which the manual determines the result of the step.
     pub(super) async fn prepare(&mut self, step: Step) -> Result<(), Mismatch> {
+        self.await_skips(step).await?;
         let topic = step.topic(&self.model);
         let is_queue = topic.and_then(|topic| self.model.topics.get(&topic)).is_some_and(|it| it.settings.is_queue);
         let has_handled = |model: &Model| topic.is_some_and(|topic| has_handled_message(model, topic));
@@ -89,6 +90,17 @@ impl Run {
             _ if self.model.clone().apply(step) == Err(Rejection::Refused("QUEUE_FULL")) => sleep(NOTICE_TIME).await,
             _ => return Ok(()),
         }
+        self.catch_up().await
+    }
+
+    /// A snapshot, a crash or a copy loses the skips that aren't committed yet. If the subscription is then paused and
+    /// gets a wider filter, it delivers those messages.
+    async fn await_skips(&mut self, step: Step) -> Result<(), Mismatch> {
+        let loses_skips = matches!(step, Step::Snapshot { .. } | Step::Kill {} | Step::Copy { .. });
+        if !loses_skips || self.skips_committed_at <= Instant::now() {
+            return Ok(());
+        }
+        sleep_until(self.skips_committed_at).await;
         self.catch_up().await
     }
 

@@ -79,6 +79,7 @@ pub fn run(sequence: &Sequence, known: &KnownFaults) -> Result<Report, String> {
             awaited_removals: BTreeSet::new(),
             new_posts: VecDeque::new(),
             totals: BTreeMap::new(),
+            skips_committed_at: Instant::now(),
             report: Report::default(),
         };
         match run.all_steps(&sequence).await {
@@ -106,6 +107,8 @@ pub(super) struct Run {
     new_posts: VecDeque<(Name, Delivery)>,
     /// The totals of each subscription, when the run last waited for its ends.
     totals: BTreeMap<Name, Totals>,
+    /// When the leaders will have committed the latest skips of messages that a filter doesn't match.
+    pub(super) skips_committed_at: Instant,
     report: Report,
 }
 
@@ -469,6 +472,9 @@ impl Run {
             self.events.note_transition(transition);
             if self.model.subscriptions.get(&transition.subscription).is_some_and(|it| it.runs_by_itself()) {
                 self.busy_subscriptions.insert(transition.subscription);
+            }
+            if transition.to == "skipped by its filter" {
+                self.skips_committed_at = Instant::now() + NOTICE_TIME;
             }
             ends_in_background |= matches!(transition.to, "skipped after a failure" | "expired");
         }
