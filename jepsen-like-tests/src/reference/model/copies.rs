@@ -81,6 +81,8 @@ impl Model {
         }
         for topic in self.topics.values_mut() {
             topic.partitions.iter_mut().for_each(|partition| partition.has_pending_gap = true);
+            // Retention counts a message's age from its arrival in the new cluster.
+            topic.messages.values_mut().for_each(|message| message.seen_ms = self.now_ms);
         }
         self.subscriptions.values_mut().for_each(|subscription| subscription.snapshot = None);
         self.kill()

@@ -105,7 +105,8 @@ pub(crate) struct Message {
     pub(crate) content: Content,
     /// The earliest time from which the message's age may count.
     pub(crate) appended_ms: u64,
-    /// When the driver first saw the message. The message's age counts from this time at the latest.
+    /// When the driver first saw the message, or when a restore or a mirror last copied it. The message's age counts
+    /// from this time at the latest.
     pub(crate) seen_ms: u64,
     /// A subscription has acknowledged, expired or cancelled the message, or has published its dead letter.
     pub(crate) is_handled: bool,
