@@ -145,6 +145,8 @@ impl Model {
 
         let content = self.store_content(MessageOptions::PLAIN, TextKind::MessageData);
         self.half_messages.push(HalfMessage { topic, content, expire_at_ms: self.now_ms + HALF_MESSAGE_LIFETIME_MS });
+        let now_ms = self.now_ms;
+        self.topic_mut(topic)?.partitions.iter_mut().for_each(|partition| partition.newest_half_message_ms = now_ms);
         Ok(Answer::Done)
     }
 

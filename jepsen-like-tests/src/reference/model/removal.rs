@@ -216,13 +216,15 @@ impl Model {
     /// queues free whole segments, so only a partition whose messages may all go must become empty.
     ///
     /// A deleted message that is within the limits keeps its segment, and so the older messages in it. Deleted messages
-    /// thus never bring a removal forward, and the newest of them must be old enough too.
+    /// thus never bring a removal forward, and the newest of them must be old enough too. A half message keeps its
+    /// segment in the same way, even if it is discarded.
     pub(crate) fn overdue_removal(&self, name: TopicName) -> Option<(&'static str, Place)> {
         let mut youngest = self.clone();
         let Topic { messages, partitions, .. } = youngest.topics.get_mut(&name)?;
         for (place, message) in messages {
-            let newest_deleted_ms = partitions[place.partition as usize].newest_deleted_ms;
-            message.appended_ms = message.seen_ms.max(newest_deleted_ms) + 2 * CLOCK_TOLERANCE_MS;
+            let partition = &partitions[place.partition as usize];
+            let newest_unreadable_ms = partition.newest_deleted_ms.max(partition.newest_half_message_ms);
+            message.appended_ms = message.seen_ms.max(newest_unreadable_ms) + 2 * CLOCK_TOLERANCE_MS;
         }
         for partition in partitions {
             partition.deleted.clear();

@@ -178,6 +178,8 @@ pub(crate) struct Partition {
     pub(crate) deleted: BTreeSet<u64>,
     /// The latest possible time of the append of a message that has since been deleted.
     pub(crate) newest_deleted_ms: u64,
+    /// When the topic last stored a half message, which may be in this partition's log.
+    pub(crate) newest_half_message_ms: u64,
     /// When the driver noticed each removal of a message.
     pub(crate) removals_ms: Vec<u64>,
 }
