@@ -1,5 +1,6 @@
 //! Remembers deletions after the log start has passed them. A mirror's or a backup's log may reach further back, and
-//! must still learn of them (docs/design/copies.md).
+//! must still learn of them (docs/design/copies.md). An unsent dead letter may also outlast its message, and must not
+//! count as lost if that message was deleted.
 
 use std::ops::Range;
 
@@ -32,12 +33,29 @@ impl TrimmedDeletions {
             self.0.drain(..excess);
         }
     }
+
+    /// Whether an offset is certain to have been deleted. At the limit on ranges, the first range may be a joined one,
+    /// which also covers messages that retention has removed. That range then proves nothing.
+    fn proves_deleted(&self, offset: Offset) -> bool {
+        let exact = &self.0[usize::from(self.0.len() >= RANGES_MAX)..];
+        let next = exact.partition_point(|range| range.end <= offset);
+        exact.get(next).is_some_and(|range| range.contains(&offset))
+    }
 }
 
 impl PartitionMachine {
     /// Whether the partition has deletions that a trim would forget.
     pub fn has_untracked_deletions(&self) -> bool {
         self.parts.trimmed_deletions.is_none() && (self.deleted.count() > 0 || !self.rewrites().freed.is_empty())
+    }
+
+    /// Whether a message before the log start is known to have been deleted before retention reached it.
+    ///
+    /// Kafka's `DeleteRecords` also leaves deleted ranges, but subscriptions count its messages as lost. So the answer
+    /// is `false` for every offset that such a request has passed.
+    pub fn was_deleted_before_trim(&self, offset: Offset) -> bool {
+        (self.removed_before()..self.log_start()).contains(&offset)
+            && self.parts.trimmed_deletions.as_ref().is_some_and(|trimmed| trimmed.proves_deleted(offset))
     }
 
     pub(super) fn delete(&mut self, ranges: Vec<Range<Offset>>) -> Result<u64, DeletionRejected> {
@@ -95,5 +113,20 @@ mod tests {
         assert_eq!((trimmed.0.len(), &trimmed.0[..2]), (RANGES_MAX, &[range(10, 12), range(20, 21)][..]));
         trimmed.extend([range(200_000, 200_001), range(200_010, 200_011)].into_iter());
         assert_eq!((trimmed.0.len(), &trimmed.0[..2]), (RANGES_MAX, &[range(10, 31), range(40, 41)][..]));
+    }
+
+    #[test]
+    fn a_joined_range_does_not_prove_that_its_offsets_were_deleted() {
+        let proven = |trimmed: &TrimmedDeletions| {
+            Vec::from_iter((0..40).filter(|offset| trimmed.proves_deleted(Offset::new(*offset))))
+        };
+        let mut trimmed = TrimmedDeletions::default();
+        assert!(proven(&trimmed).is_empty());
+
+        trimmed.extend((1..RANGES_MAX as u64).map(|number| range(10 * number, 10 * number + 1)));
+        assert_eq!(proven(&trimmed), [10, 20, 30]);
+
+        trimmed.extend([range(200_000, 200_001), range(200_010, 200_011)].into_iter());
+        assert_eq!(proven(&trimmed), [30]);
     }
 }

@@ -3,6 +3,7 @@
 //! those messages.
 
 use quorate_model::partition::import::Positions;
+use quorate_model::partition::subscription::Accounting;
 
 use super::*;
 
@@ -28,6 +29,19 @@ fn backups_learn_of_deleted_messages_in_a_trimmed_log_only_after_a_delete_tracke
     assert!(!log.0.has_untracked_deletions());
     trim_all(&mut log);
     assert_eq!((log.0.positions().deleted, log.0.deleted().count()), (ranges(&[0, 2]), 0));
+}
+
+#[test]
+fn only_a_deletion_counts_as_deleted_before_a_trim_and_not_a_removal_by_retention_or_delete_records() {
+    let deleted = |log: &Log| [0, 1, 2].map(|offset| log.0.was_deleted_before_trim(Offset::new(offset)));
+    let mut log = Log::new();
+    log.apply(&PartitionCommand::DeleteTracked { ranges: ranges(&[2]) });
+    let removed = Offset::ZERO..Offset::new(1);
+    log.apply(&PartitionCommand::Account(Accounting::RemoveBefore { removed, lost: Vec::new() }));
+    assert_eq!(deleted(&log), [false; 3]);
+
+    trim_all(&mut log);
+    assert_eq!(deleted(&log), [false, false, true]);
 }
 
 #[test]

@@ -304,7 +304,7 @@ impl AppliedStatus {
             let end = machine.stable_offset();
             let counter = DepthCounter::of(machine, state, backlog.first_from(Offset::ZERO), now_ms);
             Self {
-                standing: state.standing(machine.log_start()..end, machine.deleted(), now_ms),
+                standing: machine.standing_of(state, now_ms),
                 excluded: machine.subscriptions().excluded(subscription),
                 cancelled_total: state.cancelled_total(),
                 end,

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::{DeliveryCounters, Lane, LanePosition, SubscriptionState, Subscriptions};
 use crate::ids::{Offset, SubscriptionId};
-use crate::partition::Deleted;
+use crate::partition::{Deleted, PartitionMachine};
 
 /// Inclusive upper limits of the histogram buckets in [`BacklogStats::attempts`].
 pub const ATTEMPTS_BUCKETS: [u32; 8] = [1, 2, 5, 10, 20, 50, 100, u32::MAX];
@@ -25,6 +25,17 @@ pub struct BacklogStats {
     pub dead_letters_waiting: u64,
     /// The subscription's cumulative counters.
     pub tally: DeliveryCounters,
+}
+
+impl PartitionMachine {
+    /// Computes a subscription's statistics over the whole log. Unlike [`SubscriptionState::standing`], this also
+    /// leaves out the dead letters of deleted messages that the log start has passed.
+    pub fn standing_of(&self, state: &SubscriptionState, now_ms: u64) -> BacklogStats {
+        let mut standing = state.standing(self.log_start()..self.stable_offset(), self.deleted(), now_ms);
+        let deleted = state.outbox.letters().filter(|(_, letter)| self.was_deleted_before_trim(letter.offset));
+        standing.dead_letters_waiting -= deleted.count() as u64;
+        standing
+    }
 }
 
 impl SubscriptionState {

@@ -44,11 +44,11 @@ impl DispatchLoop {
 
         let map = Arc::clone(&self.map.borrow());
         let info = map.subscription_by_id(subscription).ok_or(End::Deleted)?;
-        let is_lost = letter.offset < self.progress.borrow().log_start;
-        if is_lost || (info.dead_letter.is_some() && self.group.is_deleted(letter.offset)) {
+        let is_removed = letter.offset < self.progress.borrow().log_start;
+        if is_removed || (info.dead_letter.is_some() && self.group.is_deleted(letter.offset)) {
             // During an import, the cluster that the topic comes from empties the outbox.
             if !map.is_importing(info.topic) {
-                self.drop_letter(number, &letter, is_lost);
+                self.drop_letter(number, &letter, is_removed);
             }
             return Ok(());
         }
@@ -80,7 +80,12 @@ impl DispatchLoop {
 
     /// Starts dropping the oldest dead letter, whose message retention has removed or a user has deleted. Nothing is
     /// published, so this needs neither the dead-letter topic nor a permission.
-    fn drop_letter(&mut self, number: u32, letter: &DeadLetter, is_lost: bool) {
+    ///
+    /// `is_removed` says that the log start has passed the message. The letter then counts as lost, unless the message
+    /// had been deleted before.
+    fn drop_letter(&mut self, number: u32, letter: &DeadLetter, is_removed: bool) {
+        let was_deleted = self.group.look(|machine| machine.was_deleted_before_trim(letter.offset));
+        let is_lost = is_removed && was_deleted != Some(true);
         if is_lost {
             let partition = self.partition.label();
             let subscription = self.subscription;

@@ -78,7 +78,7 @@ impl DispatchLoop {
             let state = machine.subscriptions().get(info.id)?;
             let is_skipped =
                 |offset: Offset| offset < state.start() || state.skipped().is_some_and(|it| it.skips(offset));
-            // A letter whose message retention has removed stays until it is the oldest, and then counts as lost.
+            // A letter before the log start stays until it is the oldest, because it may have to count as lost.
             let letters = state.outbox().letters().take_while(|(_, it)| it.offset >= machine.log_start());
             let letters = letters.take(REDRIVE_MESSAGES_MAX);
             Some(Vec::from_iter(letters.map(|(number, it)| (number, Some(it.offset).filter(|at| !is_skipped(*at))))))
