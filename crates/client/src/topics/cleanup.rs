@@ -63,7 +63,8 @@ pub struct CleanupStatus {
     pub unhandled: Option<UnhandledStatus>,
     /// When the message at the settled offset is due, if that is in the future.
     pub oldest_due_time: Option<SystemTime>,
-    /// The number of failed attempts of the message at the settled offset.
+    /// The number of failed attempts of the message at the settled offset. It is the highest count among the
+    /// subscriptions that still need the message, and among the message's dead letters that aren't published yet.
     pub oldest_attempts: u32,
     /// The bytes of unneeded messages after the message at the settled offset. They stay as long as that message does,
     /// because the queue is keyed or has a tier.

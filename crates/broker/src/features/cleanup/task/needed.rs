@@ -97,12 +97,13 @@ impl Holder {
     ) -> Self {
         let state = machine.subscriptions().get(id);
         let retries = state.iter().flat_map(|it| it.retries()).map(|(at, retry)| (at.offset(), retry.attempts));
+        let retries = retries.filter(|(offset, _)| !machine.deleted().contains(*offset));
         let letters = state.iter().flat_map(|it| it.outbox().letters()).map(|(_, it)| (it.offset, it.attempts));
         Self {
             name: Blocker::Subscription(name.to_owned()),
             subscription: Some((id, filter.to_owned())),
             settled: state.map_or_else(|| SubscriptionState::new(start).snapshot(), SubscriptionState::snapshot),
-            failed: retries.filter(|(offset, _)| !machine.deleted().contains(*offset)).chain(letters).collect(),
+            failed: highest_attempts(retries.chain(letters)),
             is_filtered: !filter.is_empty() && state.is_some(),
             unwanted: Vec::from_iter(state.and_then(|it| it.skipped().cloned())),
         }
@@ -115,6 +116,17 @@ impl Holder {
     fn after_unwanted(&self, offset: Offset) -> Offset {
         self.unwanted.iter().fold(offset, |offset, unwanted| unwanted.first_kept(offset))
     }
+}
+
+/// The highest count of failed attempts for each offset. A message can have several counts, because an unsent dead
+/// letter outlasts a seek, after which its message may fail again.
+fn highest_attempts(counts: impl IntoIterator<Item = (Offset, u32)>) -> BTreeMap<Offset, u32> {
+    let mut highest: BTreeMap<Offset, u32> = BTreeMap::new();
+    for (offset, attempts) in counts {
+        let known = highest.entry(offset).or_default();
+        *known = attempts.max(*known);
+    }
+    highest
 }
 
 /// The names, ids and filters of a partition's holders. A search compares them to tell whether its result still
@@ -329,5 +341,16 @@ impl LedPartition<'_> {
             .into_iter()
             .map(|(place, _)| place)
             .collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_with_several_counts_of_attempts_keeps_the_highest() {
+        let counts = [(4, 1), (4, 3), (7, 0), (4, 2)].map(|(offset, attempts)| (Offset::new(offset), attempts));
+        assert_eq!(highest_attempts(counts), BTreeMap::from([(Offset::new(4), 3), (Offset::new(7), 0)]));
     }
 }
