@@ -68,10 +68,12 @@ impl Subscription {
             && !self.owes(place, content)
     }
 
-    /// The failed attempts of a message, and those of its unsent dead letters, which outlast a seek.
+    /// The failed attempts of a message while it is unsettled, and those of its unsent dead letters, which outlast a
+    /// seek.
     pub(crate) fn failed_attempts_at(&self, place: Place) -> impl Iterator<Item = u32> {
         let letters = self.unsent_letters.iter().filter(move |letter| letter.place == place);
-        letters.map(|letter| letter.attempts).chain(self.entries.get(&place).map(|entry| entry.failed_attempts))
+        let unsettled = self.entries.get(&place).filter(|entry| !entry.is_settled());
+        letters.map(|letter| letter.attempts).chain(unsettled.map(|entry| entry.failed_attempts))
     }
 
     /// The messages that the consumer holds: all, or only the one at this position, modulo their number.
