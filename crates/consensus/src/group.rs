@@ -65,6 +65,8 @@ struct Inner {
     voter_sets: RwLock<VoterSets>,
     /// Keeps submissions in order. After a failed lease renewal, holds the earliest time for the next attempt.
     submit_lock: tokio::sync::Mutex<Option<Instant>>,
+    /// See [`RaftGroup::lock_trims`].
+    trim_lock: tokio::sync::Mutex<()>,
     running: RwLock<Arc<Running>>,
     published: Arc<Published>,
     leadership: watch::Sender<Leadership>,
@@ -176,6 +178,7 @@ impl RaftGroup {
             members,
             voter_sets: RwLock::default(),
             submit_lock,
+            trim_lock: tokio::sync::Mutex::default(),
             running,
             published,
             leadership,
@@ -324,6 +327,13 @@ impl RaftGroup {
     #[must_use]
     pub fn progress(&self) -> watch::Receiver<Progress> {
         self.inner.published.progress.subscribe()
+    }
+
+    /// Waits until no other task of this node is moving the start of the partition's log. Hold the guard from before
+    /// counting the messages that a trim makes subscriptions lose, until the trim is applied. Any other trim in between
+    /// would make that count invalid, so a trim that counts nothing needs the guard too.
+    pub async fn lock_trims(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.inner.trim_lock.lock().await
     }
 
     /// Watches the cluster map. `None` unless this is the metadata group.

@@ -12,7 +12,7 @@ use futures::future::try_join_all;
 use quorate_consensus::RaftGroup;
 use quorate_model::level::EXCLUSIONS_LEVEL;
 use quorate_model::partition::subscription::{Accounting, Lane, LanePosition, Lost, Position, SubscriptionState};
-use quorate_model::{Offset, PartitionCommand, PartitionMachine, SubscriptionId};
+use quorate_model::{Offset, PartitionCommand, PartitionMachine, Reply, SubscriptionId};
 use tokio::time::timeout;
 
 use super::led_partition::LedPartition;
@@ -34,8 +34,15 @@ struct LossCount {
 }
 
 impl LedPartition<'_> {
+    /// Trims the log to `to`, and counts the removed messages that subscriptions haven't settled as lost.
+    pub(crate) async fn trim_and_count(&self, to: Offset) -> Result<Reply, ApiError> {
+        let _trim_lock = self.group.lock_trims().await;
+        let command = self.prepare_trim(to).await?;
+        self.commit(&command, RETENTION_PROPOSAL_TIME).await
+    }
+
     /// Prepares a trim to `to`, and returns the command for it.
-    pub(crate) async fn prepare_trim(&self, to: Offset) -> Result<PartitionCommand, ApiError> {
+    async fn prepare_trim(&self, to: Offset) -> Result<PartitionCommand, ApiError> {
         let plain = PartitionCommand::TrimTo { offset: to };
         if self.cluster.router.groups().level() < EXCLUSIONS_LEVEL {
             return Ok(plain);
@@ -86,6 +93,8 @@ fn lacks_messages(group: &RaftGroup, machine: &PartitionMachine, to: Offset) -> 
 /// The command that trims the log to `to`, with the number of messages that each subscription loses. Returns `None` if
 /// a plain trim counts them correctly. That includes a trim to the present log start, whose only purpose is to remove
 /// the empty log segments that rewrites leave.
+///
+/// The caller must hold the guard of [`RaftGroup::lock_trims`] until the command is applied.
 pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option<PartitionCommand>, ApiError> {
     let late = || ApiError::expired_while("the lost messages weren't counted in time");
     let is_needed = |machine: &PartitionMachine| {
@@ -96,8 +105,8 @@ pub(crate) async fn counted_trim(group: &RaftGroup, to: Offset) -> Result<Option
         return Ok(None);
     }
 
-    // An earlier trim may be in the log and not applied yet, which would make the count invalid. Committing a trim that
-    // removes nothing waits until the earlier entries are applied.
+    // A trim that has timed out, or that an earlier leader has proposed, may be in the log and not applied yet. It
+    // would make the count invalid. Committing a trim that removes nothing waits until the earlier entries are applied.
     let barrier = group.propose(PartitionCommand::TrimTo { offset: Offset::ZERO }.encode());
     let leaderless = || ApiError::no_leader("the partition");
     let unanswered = |_| if group.has_working_leader() { late() } else { leaderless() };

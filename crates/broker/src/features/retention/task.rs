@@ -74,11 +74,11 @@ async fn propose(partition: &LedPartition<'_>, command: PartitionCommand) -> Res
         }
         partition.announce_removal(offset).await?;
     }
-    let trim = match command {
-        PartitionCommand::TrimTo { offset } => Some(partition.prepare_trim(offset).await?),
-        _ => None,
+    let reply = match command {
+        PartitionCommand::TrimTo { offset } => partition.trim_and_count(offset).await?,
+        _ => partition.commit(&command, RETENTION_PROPOSAL_TIME).await?,
     };
-    match partition.commit(trim.as_ref().unwrap_or(&command), RETENTION_PROPOSAL_TIME).await? {
+    match reply {
         Reply::LogStart(offset) if matches!(command, PartitionCommand::TrimTo { .. }) => {
             info!(group = %partition.group.id(), log_start = %offset, "retention moved the log start");
             // Under a high load, a trim is due in every period, and takes precedence over the closing. The open segment

@@ -136,9 +136,11 @@ impl LedPartition<'_> {
         let Some(newest) = newest.filter(|it| it.map.cleanup(self.id.topic) == self.map.cleanup(self.id.topic)) else {
             return Ok(());
         };
-        if let Some(Settled { offset, seeks, .. }) = newest.settled_by_any(state).await?
-            && let Some(offset) = self.look(|machine| machine.retained().last_end_before(offset.min(free), until_ms))
-        {
+        let Some(Settled { offset, seeks, .. }) = newest.settled_by_any(state).await? else { return Ok(()) };
+
+        // The lock comes before the look at the segments, because retention may remove them during the wait.
+        let _trim_lock = self.group.lock_trims().await;
+        if let Some(offset) = self.look(|machine| machine.retained().last_end_before(offset.min(free), until_ms)) {
             self.begin_subscriptions_before_trim(offset).await?;
             self.announce_removal(offset).await?;
             self.propose(self.trim_step(offset, seeks)).await?;
@@ -167,6 +169,7 @@ impl LedPartition<'_> {
         if let Some(offset) = self.look(|machine| machine.retained().last_end_before(free, until_ms))
             && self.with_newest_map().await.is_some_and(|newest| has_only_marks(&newest))
         {
+            let _trim_lock = self.group.lock_trims().await;
             self.propose(self.trim_step(offset, seeks)).await?;
         }
         Ok(())

@@ -176,8 +176,7 @@ impl TierPass<'_> {
         let local_start = self.led.look(PartitionMachine::local_start);
         if led.look(|it| it.deleted().first_kept(it.log_start())) >= local_start {
             if self.log_start() < local_start {
-                let trim = Box::pin(led.prepare_trim(local_start)).await.map_err(Unfinished::Interrupted)?;
-                self.propose_retention(trim).await?;
+                Box::pin(led.trim_and_count(local_start)).await.map_err(Unfinished::Interrupted)?;
             }
             return self.commit(self.state().version, Manifest::default()).await;
         }

@@ -165,6 +165,8 @@ impl Session {
         if !is_needed || to <= from {
             return Ok(to.max(from));
         }
+
+        let _trim_lock = self.deadline.limit(group.lock_trims()).await.map_err(|_| ApiError::expired())?;
         if let Some(led) = LedPartition::of(&self.cluster, &group) {
             led.begin_subscriptions_before_trim(to).await?;
         }
@@ -172,6 +174,8 @@ impl Session {
             Some(PartitionCommand::Account(Accounting::Trim { lost, .. })) => lost,
             _ => Vec::new(),
         };
+        // Another trim may have been applied before the count. The count applies only with the present first offset.
+        let from = group.look(PartitionMachine::first_offset).unwrap_or_default().min(to);
         let command = PartitionCommand::Account(Accounting::RemoveBefore { removed: from..to, lost }).encode();
         let executed = self.cluster.router.execute(partition.target(), command, Routing::Direct, self.deadline).await;
         match executed.map_err(|error| self.cluster.route_error(error, &partition, Routing::Direct))? {
