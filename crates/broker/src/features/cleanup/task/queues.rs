@@ -130,17 +130,18 @@ impl LedPartition<'_> {
 
     /// Frees the log segments before `free` whose messages were appended until `until_ms`.
     async fn trim(&self, state: &mut CleanupState, free: Offset, until_ms: u64) -> Result<(), ApiError> {
+        // The lock comes first, because the map and the segments may change during the wait for it.
+        let _trim_lock = self.group.lock_trims().await;
+
         // The newest map has every subscription whose creation was acknowledged. A later subscription is promised only
         // the messages from its creation on.
         let newest = self.with_newest_map().await;
         let Some(newest) = newest.filter(|it| it.map.cleanup(self.id.topic) == self.map.cleanup(self.id.topic)) else {
             return Ok(());
         };
-        let Some(Settled { offset, seeks, .. }) = newest.settled_by_any(state).await? else { return Ok(()) };
-
-        // The lock comes before the look at the segments, because retention may remove them during the wait.
-        let _trim_lock = self.group.lock_trims().await;
-        if let Some(offset) = self.look(|machine| machine.retained().last_end_before(offset.min(free), until_ms)) {
+        if let Some(Settled { offset, seeks, .. }) = newest.settled_by_any(state).await?
+            && let Some(offset) = self.look(|machine| machine.retained().last_end_before(offset.min(free), until_ms))
+        {
             self.begin_subscriptions_before_trim(offset).await?;
             self.announce_removal(offset).await?;
             self.propose(self.trim_step(offset, seeks)).await?;
@@ -166,10 +167,11 @@ impl LedPartition<'_> {
         let free = free.min(self.look(PartitionMachine::stable_offset));
         self.close_segment_if_due(state, free, kept_ms, false).await?;
 
-        if let Some(offset) = self.look(|machine| machine.retained().last_end_before(free, until_ms))
-            && self.with_newest_map().await.is_some_and(|newest| has_only_marks(&newest))
-        {
-            let _trim_lock = self.group.lock_trims().await;
+        let Some(offset) = self.look(|machine| machine.retained().last_end_before(free, until_ms)) else {
+            return Ok(());
+        };
+        let _trim_lock = self.group.lock_trims().await;
+        if self.with_newest_map().await.is_some_and(|newest| has_only_marks(&newest)) {
             self.propose(self.trim_step(offset, seeks)).await?;
         }
         Ok(())
