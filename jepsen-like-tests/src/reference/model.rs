@@ -112,6 +112,8 @@ pub(super) struct Model {
     texts: Vec<StoredText>,
     /// The number of markers so far.
     marker_count: u32,
+    /// The number of messages that have appeared in topics so far.
+    message_count: u32,
 }
 
 impl Model {
@@ -132,6 +134,7 @@ impl Model {
             quotas: BTreeMap::new(),
             texts: Vec::new(),
             marker_count: 0,
+            message_count: 0,
         }
     }
 

@@ -219,7 +219,6 @@ impl Model {
         // A dead letter's age counts from the failure, for which the model knows only the earliest time.
         let sending = letter.as_ref().and_then(|(subscription, _)| self.subscriptions.get(subscription));
         let appended_ms = sending.and_then(|subscription| subscription.first_used_ms).unwrap_or(self.now_ms);
-        let is_recorded = self.records_handled(name);
         let topic = self.topics.get_mut(&name).ok_or_else(|| mismatch("a message in a deleted topic"))?;
         let position = topic.incoming.iter().position(|(_, incoming)| incoming == content);
         let sender = position.map(|position| topic.incoming[position].0);
@@ -238,12 +237,41 @@ impl Model {
         let partition = &mut topic.partitions[place.partition as usize];
         partition.end_offset = place.offset + 1;
         partition.has_pending_gap = false;
-        let message = Message {
+
+        // A routed copy of a dead letter has the same attributes, but no subscription has sent it as a letter.
+        let sent_letter = content.letter.as_ref().filter(|_| sender.is_none());
+        let message = self.new_message(name, content, sent_letter, appended_ms);
+        if let Some(topic) = self.topics.get_mut(&name) {
+            topic.messages.insert(place, message);
+        }
+        for subscription in self.subscriptions.values_mut().filter(|it| it.topic == name) {
+            subscription.entries.insert(place, Entry::new(State::Open));
+        }
+        if let Some(letter) = sent_letter {
+            self.note_letter_sent(letter);
+        }
+        self.do_background_work();
+        Ok(())
+    }
+
+    /// Returns a message that has just appeared in a topic. A dead letter keeps the publish time of its original, and
+    /// every other message, including a routed copy, gets a new one.
+    fn new_message(
+        &mut self,
+        name: TopicName,
+        content: &Content,
+        sent_letter: Option<&LetterAttributes>,
+        appended_ms: u64,
+    ) -> Message {
+        self.message_count += 1;
+        let original = sent_letter.and_then(|letter| self.topics.get(&letter.topic)?.messages.get(&letter.place));
+        Message {
             content: content.clone(),
+            publish_number: original.map_or(self.message_count, |original| original.publish_number),
             appended_ms,
             seen_ms: self.now_ms,
             is_handled: false,
-            is_recorded,
+            is_recorded: self.records_handled(name),
             is_abandoned: false,
             is_redriven: false,
             failed_ms: None,
@@ -252,16 +280,7 @@ impl Model {
             ended_report: None,
             owed_since_ms: None,
             last_owed_ms: None,
-        };
-        topic.messages.insert(place, message);
-        for subscription in self.subscriptions.values_mut().filter(|it| it.topic == name) {
-            subscription.entries.insert(place, Entry::new(State::Open));
         }
-        if let (None, Some(letter)) = (sender, &content.letter) {
-            self.note_letter_sent(letter);
-        }
-        self.do_background_work();
-        Ok(())
     }
 
     /// A dead message counts as handled once its letter is published.

@@ -103,6 +103,8 @@ pub(crate) struct LetterAttributes {
 #[derive(Clone, Debug)]
 pub(crate) struct Message {
     pub(crate) content: Content,
+    /// Stands for the publish time, which the model doesn't know. Only a dead letter shares it with another message.
+    pub(crate) publish_number: u32,
     /// The earliest time from which the message's age may count.
     pub(crate) appended_ms: u64,
     /// When the driver first saw the message, or when a restore or a mirror last copied it. The message's age counts

@@ -312,6 +312,9 @@ impl Model {
 
     /// A redrive reopens the message of each dead letter once, and marks the letter. A letter whose message is gone,
     /// has expired, was skipped by a seek or still fails a route's condition is unavailable, and stays unmarked.
+    ///
+    /// The message must have the letter's publish time. So a routed copy of a letter is unavailable too, and so is a
+    /// letter from a deleted topic whose successor has the same data at that offset.
     pub(super) fn redrive(&mut self, name: Name) -> Outcome {
         let subscription = self.subscription(name)?;
         let policy = subscription.dead_letters.ok_or(Rejection::Refused("INVALID_ARGUMENT"))?;
@@ -324,7 +327,7 @@ impl Model {
             if origin.subscription != name || origin.topic != subscription.topic {
                 continue;
             }
-            let original = source.messages.get(&origin.place).filter(|it| it.content.data == letter.content.data);
+            let original = source.messages.get(&origin.place).filter(|it| it.publish_number == letter.publish_number);
             let Some((original, entry)) = original.zip(subscription.entries.get(&origin.place)) else {
                 unavailable += 1;
                 continue;
