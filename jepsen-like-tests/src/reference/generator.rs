@@ -135,6 +135,7 @@ fn act_as_broker(model: &mut Model, step: Step, answer: Answer) {
         _ => 0,
     };
     model.advance_to(model.now_ms + passed_ms + STEP_MS);
+    model.end_removals_under_way();
     model.append_awaited();
 
     for name in Name::ALL.iter().copied() {

@@ -299,6 +299,7 @@ impl Run {
             let is_changing =
                 |topic: &TopicName| self.model.may_receive(*topic) || !self.model.removable(*topic).is_empty();
             self.observe(&Vec::from_iter(self.model.topics.keys().copied().filter(is_changing))).await?;
+            self.model.end_removals_under_way();
             if self.awaits_retention() {
                 self.sleep_and_read(NOTICE_TIME).await?;
                 continue;

@@ -257,6 +257,22 @@ impl Model {
         }
     }
 
+    /// Forgets the reasons for which a removal may have been under way, once its time is over. A removal within that
+    /// time may be noticed only after a long pause. So the caller must have read the logs with removable messages since
+    /// it last told the model the time.
+    pub(crate) fn end_removals_under_way(&mut self) {
+        let now_ms = self.now_ms;
+        let is_recent = |since_ms: &u64| now_ms < *since_ms + REMOVAL_TIME_MS;
+        for topic in self.topics.values_mut() {
+            for partition in &mut topic.partitions {
+                partition.removals_ms.retain(is_recent);
+            }
+            for message in topic.messages.values_mut() {
+                message.last_removable_ms = message.last_removable_ms.filter(is_recent);
+            }
+        }
+    }
+
     fn is_older(&self, since_ms: u64, age_ms: Option<u64>) -> bool {
         age_ms.is_some_and(|age_ms| since_ms + age_ms <= self.now_ms + CLOCK_TOLERANCE_MS)
     }
@@ -264,7 +280,7 @@ impl Model {
     /// Says why a message must stay, if it must.
     pub(crate) fn keeper(&self, name: TopicName, place: Place, message: &Message) -> Option<&'static str> {
         let topic = &self.topics[&name];
-        let is_under_way = message.last_removable_ms.is_some_and(|ms| self.now_ms < ms + REMOVAL_TIME_MS);
+        let is_under_way = message.last_removable_ms.is_some();
         if is_under_way && !self.is_owed(name, place, message) {
             return None;
         }
@@ -303,10 +319,10 @@ impl Model {
         let settings = topic.settings;
         // Acknowledged messages are removed earlier from half of a limit on size.
         let stored = topic.messages_in(place.partition).count() as u64;
-        // A removal that the driver has just noticed may have followed the cleanup's decision.
+        // A removal that the driver has just noticed may have followed the cleanup's decision. It may also be a part of
+        // the same trim, because the run adopts the part that was allowed before a step first.
         let partition = &topic.partitions[place.partition as usize];
-        let just_removed = partition.removals_ms.iter().filter(|ms| self.now_ms < **ms + REMOVAL_TIME_MS);
-        let stored = stored + (partition.deleted.len() + just_removed.count()) as u64;
+        let stored = stored + (partition.deleted.len() + partition.removals_ms.len()) as u64;
         let is_short = settings.max_messages.is_some_and(|limit| stored >= limit / 2);
         let is_old = |since_ms: u64| is_short || self.is_older(since_ms, settings.acknowledged_ms);
         let unhandled_ms = match settings.unhandled {

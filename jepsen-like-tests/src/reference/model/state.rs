@@ -120,7 +120,7 @@ pub(crate) struct Message {
     pub(crate) is_redriven: bool,
     /// The earliest time at which the message may last have become dead in a subscription.
     pub(crate) failed_ms: Option<u64>,
-    /// When a change last ended the permission to remove the message. A removal may have been under way.
+    /// When a change last ended the permission to remove the message, as long as a removal may still be under way.
     pub(crate) last_removable_ms: Option<u64>,
     /// The earliest time since which a queue may have reported the message as a job that no subscription takes.
     pub(crate) reported_ms: Option<u64>,
@@ -182,7 +182,7 @@ pub(crate) struct Partition {
     pub(crate) newest_deleted_ms: u64,
     /// When the topic last stored a half message, which may be in this partition's log.
     pub(crate) newest_half_message_ms: u64,
-    /// When the driver noticed each removal of a message.
+    /// When the driver noticed each recent removal of a message.
     pub(crate) removals_ms: Vec<u64>,
 }
 
