@@ -21,7 +21,7 @@ use super::model::{Answer, Delivery, MINUTE_MS, Model, Outcome, Place, Rejection
 use super::operations::{Consumer, Name, Step, TopicName};
 use super::pauses::changes_handled_messages;
 use super::sequence::Sequence;
-use super::unseen::adopt_unseen;
+use super::unseen::{UNEXPLAINED_OFFSET, adopt_unseen};
 
 /// The time that the broker has to do its background work, or to agree with the model in an audit.
 pub(super) const AGREEMENT_TIME: Duration = Duration::from_secs(30);
@@ -326,26 +326,12 @@ impl Run {
             match self.outstanding_work().await? {
                 None => return Ok(()),
                 Some(mismatch) if began.elapsed() > AGREEMENT_TIME => return Err(mismatch),
-                Some(_) if began.elapsed() > NOTICE_TIME => self.look_for_unseen(began.elapsed() / 4).await?,
+                Some(mismatch) if began.elapsed() > NOTICE_TIME || mismatch.kind == UNEXPLAINED_OFFSET => {
+                    self.look_for_unseen(began.elapsed() / 4).await?;
+                }
                 Some(_) => sleep(Duration::from_millis(20) + began.elapsed() / 4).await,
             }
         }
-    }
-
-    /// After a pause, asks for the ends of the logs. They tell of messages that have come and gone between two reads.
-    async fn look_for_unseen(&mut self, pause: Duration) -> Result<(), Mismatch> {
-        sleep(pause).await;
-        for name in Vec::from_iter(self.model.topics.keys().copied().filter(|name| self.model.may_receive(*name))) {
-            let statuses = self.driver.get_topic(name).await?.partition_status;
-            self.observe(&[name]).await?;
-            let logs = self.driver.read_logs(&Vec::from_iter(self.model.topics.keys().copied())).await?;
-            for status in statuses {
-                let end = Place { partition: status.partition, offset: status.end_offset };
-                adopt_unseen(&mut self.model, name, end, &logs)?;
-            }
-            self.observe(&[name]).await?;
-        }
-        Ok(())
     }
 
     /// Whether retention has got new work in a topic that is no queue. Retention removes messages that subscriptions
@@ -381,7 +367,7 @@ impl Run {
                 return Ok(Some(mismatch));
             }
         }
-        Ok(None)
+        self.unexplained_offset().await
     }
 
     /// Reads the logs of topics, and adopts their new and their removed messages.

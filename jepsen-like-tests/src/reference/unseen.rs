@@ -5,12 +5,74 @@
 //! surplus or a missing message remains a mismatch.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::sleep;
 
 use super::adoption::{GAP_OFFSETS, missing_in};
 use super::driver::Log;
 use super::mismatch::Mismatch;
-use super::model::{Content, Guess, Model, Partition, Place, Sender};
+use super::model::{Content, Guess, LetterAttributes, Model, Partition, Place, Sender, Subscription};
 use super::operations::TopicName;
+use super::run::Run;
+
+/// The kind of mismatch in which a partition has used an offset, and the model knows of no message there.
+pub(super) const UNEXPLAINED_OFFSET: &str = "an offset without a known message";
+
+impl Run {
+    /// Returns a mismatch if a topic for which messages wait has grown since the last look at its log.
+    ///
+    /// The run doesn't wait for a message that may be held back by a full queue. If its partition has room, the message
+    /// arrives all the same, and the queue may remove it before any read. Only the end of the log then shows it.
+    pub(super) async fn unexplained_offset(&self) -> Result<Option<Mismatch>, Mismatch> {
+        let receiving = Vec::from_iter(self.model.topics.keys().copied().filter(|name| self.model.may_receive(*name)));
+        for (name, end) in self.driver.log_ends(&receiving).await? {
+            let partition = self.model.topics[&name].partitions.get(end.partition as usize);
+            if partition.is_some_and(|it| it.end_offset < end.offset) {
+                return Ok(Some(Mismatch::new(UNEXPLAINED_OFFSET, name, format!("the log ends at {end}"))));
+            }
+        }
+        Ok(None)
+    }
+
+    /// After a pause, asks for the ends of the logs. They tell of messages that have come and gone between two reads.
+    pub(super) async fn look_for_unseen(&mut self, pause: Duration) -> Result<(), Mismatch> {
+        sleep(pause).await;
+        for name in Vec::from_iter(self.model.topics.keys().copied().filter(|name| self.model.may_receive(*name))) {
+            let statuses = self.driver.get_topic(name).await?.partition_status;
+            let sent_letters = self.letters_sent_to_full_queue(name).await?;
+            self.observe(&[name]).await?;
+            let logs = self.driver.read_logs(&Vec::from_iter(self.model.topics.keys().copied())).await?;
+            for status in statuses {
+                let end = Place { partition: status.partition, offset: status.end_offset };
+                adopt_unseen_preferring(&mut self.model, name, end, &logs, &sent_letters)?;
+            }
+            self.observe(&[name]).await?;
+        }
+        Ok(())
+    }
+
+    /// The dead letters that wait for a full queue in the model, but that their subscriptions no longer count as
+    /// waiting. Other messages may go on waiting for that queue, so a wrong guess about a letter would last.
+    async fn letters_sent_to_full_queue(&self, name: TopicName) -> Result<Vec<LetterAttributes>, Mismatch> {
+        let mut sent = Vec::new();
+        if !self.model.has_full_partition(name) {
+            return Ok(sent);
+        }
+
+        let sends_here = |it: &&Subscription| it.dead_letters.is_some_and(|policy| policy.topic == name);
+        for sender in self.model.subscriptions.values().filter(sends_here) {
+            for status in self.driver.get_subscription(sender.name).await?.partition_status {
+                // A partition sends its letters in order, so the newest ones are those that still wait.
+                let letters = sender.unsent_letters.iter().filter(|it| it.place.partition == status.partition);
+                let waiting_count = usize::try_from(status.dead_letters_waiting).unwrap_or(usize::MAX);
+                let sent_count = letters.clone().count().saturating_sub(waiting_count);
+                sent.extend(letters.take(sent_count).cloned());
+            }
+        }
+        Ok(sent)
+    }
+}
 
 /// Adopts awaited messages at the offsets before `next`, as far as they fit the logs. The next look at the log judges
 /// the removal of those that it lacks.
@@ -20,6 +82,17 @@ pub(super) fn adopt_unseen(
     next: Place,
     logs: &BTreeMap<TopicName, Log>,
 ) -> Result<(), Mismatch> {
+    adopt_unseen_preferring(model, name, next, logs, &[])
+}
+
+/// Like [`adopt_unseen`], but takes one of `sent_letters` if it fits the logs as well as any other message.
+fn adopt_unseen_preferring(
+    model: &mut Model,
+    name: TopicName,
+    next: Place,
+    logs: &BTreeMap<TopicName, Log>,
+    sent_letters: &[LetterAttributes],
+) -> Result<(), Mismatch> {
     loop {
         let partition = model.topics.get(&name).and_then(|topic| topic.partitions.get(next.partition as usize));
         let first_new = |it: &Partition| match it.has_pending_gap {
@@ -28,7 +101,7 @@ pub(super) fn adopt_unseen(
         };
         let unseen = partition.map(first_new).filter(|offset| *offset < next.offset);
         let Some(place) = unseen.map(|offset| Place { offset, ..next }) else { return Ok(()) };
-        let Some(content) = choose(model, name, place, logs) else { return Ok(()) };
+        let Some(content) = choose(model, name, place, logs, sent_letters) else { return Ok(()) };
 
         let is_shown = logs.get(&name).is_some_and(|log| log.contains_key(&place));
         let guess = if is_shown { None } else { guess_of(model, name, &content) };
@@ -57,8 +130,13 @@ pub(super) fn revise_guess(model: &mut Model, name: TopicName, content: &Content
 
 /// Chooses the first awaited message with the fewest contradictions to the logs. Returns `None` if none can have been
 /// at the place, because the model may still have to adopt the cause of the right one in another topic.
-fn choose(model: &Model, name: TopicName, place: Place, logs: &BTreeMap<TopicName, Log>) -> Option<Content> {
-    let (_, first) = model.awaited_in(name)?;
+fn choose(
+    model: &Model,
+    name: TopicName,
+    place: Place,
+    logs: &BTreeMap<TopicName, Log>,
+    sent_letters: &[LetterAttributes],
+) -> Option<Content> {
     let arrivals = model.possible_arrivals(name);
     let log = logs.get(&name)?;
     if let Some(shown) = log.get(&place) {
@@ -73,7 +151,10 @@ fn choose(model: &Model, name: TopicName, place: Place, logs: &BTreeMap<TopicNam
         shown_count < arrivals.iter().filter(|other| *other == content).count()
     };
 
-    std::iter::once(first).chain(arrivals.iter().cloned()).filter(is_hidden).min_by_key(|content| {
+    // Nothing has to arrive in a queue with a full partition, but each of the waiting messages may have.
+    let required = model.awaited_in(name).map(|(_, content)| content);
+    let sent = arrivals.iter().filter(|it| it.letter.as_ref().is_some_and(|letter| sent_letters.contains(letter)));
+    sent.cloned().chain(required).chain(arrivals.iter().cloned()).filter(is_hidden).min_by_key(|content| {
         let mut trial = model.clone();
         match trial.adopt_appended(name, place, content) {
             Ok(()) => count_contradictions(&trial, logs),
