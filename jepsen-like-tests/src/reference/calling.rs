@@ -58,6 +58,8 @@ impl Run {
         }
 
         if let Reply::Copied { names } = reply {
+            // The copy has its own segments, so its retention may remove messages that the source has kept.
+            self.awaited_removals.clear();
             self.judge(self.unnamed_senders(&names))?;
         }
         Ok(())

@@ -2,18 +2,28 @@
 //!
 //! A pause can hide a fault that loses jobs. So each pause is limited to the states that need it.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::mismatch::Mismatch;
-use super::model::{Model, Rejection};
+use super::model::{Model, Rejection, TopicSettings};
 use super::operations::{Action, Consumer, CopyMethod, Filter, Name, Step, TopicName};
 use super::run::{NOTICE_TIME, Run};
 
 /// The time between two reads during a pause. Retention closes a segment in one period and removes it in the next, so
 /// it leaves each message for at least a second.
 const READ_PAUSE: Duration = Duration::from_millis(250);
+
+/// What decides whether retention removes a partition's oldest segment. The time is missing here, because every jump of
+/// the clocks has its own pause.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct RetentionState {
+    settings: TopicSettings,
+    /// The end of the partition, if the topic has a limit on messages.
+    end_offset: Option<u64>,
+}
 
 fn has_handled_message(model: &Model, topic: TopicName) -> bool {
     model.topics.get(&topic).is_some_and(|topic| topic.messages.values().any(|message| message.is_handled))
@@ -102,6 +112,27 @@ impl Run {
         }
         sleep_until(self.skips_committed_at).await;
         self.catch_up().await
+    }
+
+    /// Whether retention may have got new work in a topic that is no queue. Retention removes messages that
+    /// subscriptions still owe, so the next step's result would depend on which of the two comes first.
+    ///
+    /// A removable message can outlast its pause, because a deleted message keeps its segment, or because an erased one
+    /// no longer counts towards a limit. A later append or a lower limit may then remove it, although no further
+    /// message becomes removable. So the message gets another pause after each such change.
+    pub(super) fn awaits_retention(&mut self) -> bool {
+        let mut removable = BTreeMap::new();
+        for (name, topic) in self.model.topics.iter().filter(|(_, topic)| !topic.settings.is_queue) {
+            let settings = topic.settings;
+            for place in self.model.removable(*name) {
+                let end_offset = settings.max_messages.map(|_| topic.partitions[place.partition as usize].end_offset);
+                removable.insert((*name, place), RetentionState { settings, end_offset });
+            }
+        }
+
+        let has_new_work = removable.iter().any(|(message, state)| self.awaited_removals.get(message) != Some(state));
+        self.awaited_removals = removable;
+        has_new_work
     }
 
     /// Pauses, but goes on reading the logs while messages are awaited. A post names its message only by an id, which

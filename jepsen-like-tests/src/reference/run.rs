@@ -19,7 +19,7 @@ use super::known::KnownFaults;
 use super::mismatch::Mismatch;
 use super::model::{Answer, Delivery, MINUTE_MS, Model, Outcome, Place, Rejection, Totals};
 use super::operations::{Consumer, Name, Step, TopicName};
-use super::pauses::changes_handled_messages;
+use super::pauses::{RetentionState, changes_handled_messages};
 use super::sequence::Sequence;
 use super::unseen::{UNEXPLAINED_OFFSET, adopt_unseen};
 
@@ -76,7 +76,7 @@ pub fn run(sequence: &Sequence, known: &KnownFaults) -> Result<Report, String> {
             events: Events::default(),
             states: MessageStates::default(),
             busy_subscriptions: BTreeSet::new(),
-            awaited_removals: BTreeSet::new(),
+            awaited_removals: BTreeMap::new(),
             new_posts: VecDeque::new(),
             totals: BTreeMap::new(),
             skips_committed_at: Instant::now(),
@@ -101,8 +101,8 @@ pub(super) struct Run {
     states: MessageStates,
     /// The routes and push subscriptions whose last changes the broker hasn't confirmed yet.
     busy_subscriptions: BTreeSet<Name>,
-    /// The messages that retention may remove, and has had the time to.
-    awaited_removals: BTreeSet<(TopicName, Place)>,
+    /// The messages that retention may remove, and the state of their partitions in which it has had the time to.
+    pub(super) awaited_removals: BTreeMap<(TopicName, Place), RetentionState>,
     /// The posts that the model hasn't adopted yet, the oldest first.
     new_posts: VecDeque<(Name, Delivery)>,
     /// The totals of each subscription, when the run last waited for its ends.
@@ -332,18 +332,6 @@ impl Run {
                 Some(_) => sleep(Duration::from_millis(20) + began.elapsed() / 4).await,
             }
         }
-    }
-
-    /// Whether retention has got new work in a topic that is no queue. Retention removes messages that subscriptions
-    /// still owe, so the next step's result would depend on which of the two comes first.
-    fn awaits_retention(&mut self) -> bool {
-        let logs = self.model.topics.iter().filter(|(_, topic)| !topic.settings.is_queue);
-        let removable = BTreeSet::from_iter(
-            logs.flat_map(|(name, _)| self.model.removable(*name).into_iter().map(|place| (*name, place))),
-        );
-        let has_new = !removable.is_subset(&self.awaited_removals);
-        self.awaited_removals = removable;
-        has_new
     }
 
     /// Returns the mismatch that there is if the broker does no further background work.
