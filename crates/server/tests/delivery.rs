@@ -269,6 +269,37 @@ async fn messages_nacked_too_often_are_dead_lettered_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_has_the_time_of_day_after_a_step_of_the_clocks() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "orders", 1).await;
+    create(&address, "failed", 1).await;
+    subscribe_with(&address, "billing", "orders", Some(("failed", 1))).await;
+
+    // The first delivery shows that the dispatch actor, and so its monotonic clock, has begun before the step.
+    publish(&address, "orders", None, &["before"]).await;
+    let mut stream = Stream::open(&address, "billing", 10).await;
+    stream.deliveries().await;
+    let stepped_ms = cluster.step_clocks(Duration::from_secs(3_600));
+
+    publish(&address, "orders", None, &["after"]).await;
+    let ack_ids = ids(&stream.deliveries().await);
+    stream.send(Request::Nack(v1::Nack { ack_ids, ..Default::default() })).await;
+    let letter = nodes::eventually("the dead letter", async || {
+        let letters = nodes::read_from(&address, "failed", None).await.ok()?;
+        letters.into_iter().filter_map(|letter| letter.message).find(|message| message.data.starts_with(b"after"))
+    })
+    .await;
+
+    for name in ["quorate.first_delivered_ms", "quorate.last_returned_ms"] {
+        let time_ms: u64 = letter.attributes[name].parse().unwrap();
+        assert!(time_ms.abs_diff(stepped_ms) < 600_000, "{name} is {time_ms}, and the step ended at {stepped_ms}");
+    }
+    drop(stream);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn invalid_delivery_requests_report_the_cause() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;

@@ -46,6 +46,8 @@ pub struct TestEnv {
     full: Arc<Mutex<BTreeMap<PathBuf, Option<u64>>>>,
     /// How far the node's clock is ahead of the real time.
     ahead: Duration,
+    /// How far the clocks of all nodes have stepped forward.
+    stepped: Arc<Mutex<Duration>>,
     /// The feature level of an older release that the node reports.
     level: Option<u32>,
 }
@@ -97,7 +99,8 @@ impl Env for TestEnv {
     }
 
     fn wall_clock_ms(&self) -> u64 {
-        SystemEnv::default().wall_clock_ms() + u64::try_from(self.ahead.as_millis()).unwrap()
+        let ahead = self.ahead + *self.stepped.lock();
+        SystemEnv::default().wall_clock_ms() + u64::try_from(ahead.as_millis()).unwrap()
     }
 
     fn open_storage(&self, data_dir: &Path) -> BoxFuture<'static, Result<Storage, OpenError>> {
@@ -223,6 +226,12 @@ impl Cluster {
     /// Starts a node whose clock is ahead.
     pub async fn start_node_ahead(&mut self, id: u64, ahead: Duration) {
         self.start_node_in(id, TestEnv { ahead, ..TestEnv::clone(&self.env) }, &[]).await;
+    }
+
+    /// Steps the wall clocks of all nodes forward, and returns their new time.
+    pub fn step_clocks(&self, step: Duration) -> u64 {
+        *self.env.stepped.lock() += step;
+        self.env.wall_clock_ms()
     }
 
     /// Starts a node that reports the feature level of an older release.

@@ -29,13 +29,15 @@ mod deliveries;
 mod publishing;
 mod removal;
 mod schedules;
+mod settling;
 mod state;
 mod subscriptions;
 mod topics;
 mod unknown;
 
-pub(super) use self::deliveries::{BACKOFF_MS, Delivery};
+pub(super) use self::deliveries::Delivery;
 pub(super) use self::schedules::SCHEDULE_INTERVAL_MS;
+pub(super) use self::settling::BACKOFF_MS;
 pub(super) use self::state::*;
 
 use std::collections::{BTreeMap, BTreeSet};

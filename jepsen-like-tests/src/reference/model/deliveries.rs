@@ -1,14 +1,11 @@
 //! The rules of delivery: which messages a consumer gets, and how each delivery ends.
 
 use super::{
-    Answer, Content, Entry, LetterAttributes, Marker, Model, Outcome, Place, Rejection, Sender, Skip, State,
-    Subscription, TextKind, Topic, refuse_if, unspecified_if,
+    Answer, Content, Entry, LetterAttributes, Marker, Model, Outcome, Place, Sender, Skip, State, Subscription, Topic,
+    refuse_if, unspecified_if,
 };
 use crate::reference::mismatch::Mismatch;
-use crate::reference::operations::{Action, Consumer, Filter, Kind, Name};
-
-/// The pause after a failed attempt, in a subscription that has one.
-pub(crate) const BACKOFF_MS: u64 = 10_000;
+use crate::reference::operations::{Consumer, Filter, Kind, Name};
 
 /// A message that a consumer has received. A protocol that doesn't show a field leaves it `None`.
 #[derive(Clone, Debug)]
@@ -92,7 +89,7 @@ impl Subscription {
     }
 
     /// Ends a message as dead, and queues its letter.
-    fn dead_letter(&mut self, place: Place, topic: &mut Topic) {
+    pub(super) fn dead_letter(&mut self, place: Place, topic: &mut Topic, now_ms: u64) {
         let Some(entry) = self.entries.get_mut(&place) else { return };
         entry.state = State::Dead;
         self.totals.dead_lettered += 1;
@@ -103,7 +100,10 @@ impl Subscription {
             attempts: entry.failed_attempts,
             last_error: entry.last_error.clone(),
         });
-        topic.messages.entry(place).and_modify(|message| message.failed_ms = self.first_used_ms);
+        if let Some(message) = topic.messages.get_mut(&place) {
+            message.first_failed_ms.get_or_insert(now_ms);
+            message.failed_ms = self.first_used_ms;
+        }
     }
 
     /// Ends a message without handling it.
@@ -113,7 +113,7 @@ impl Subscription {
     }
 
     /// Ends a message as done, expired or cancelled, each of which handles it.
-    fn handle(&mut self, place: Place, end: State, topic: &mut Topic) {
+    pub(super) fn handle(&mut self, place: Place, end: State, topic: &mut Topic) {
         self.entries.entry(place).and_modify(|entry| entry.state = end);
         match end {
             State::Done => self.totals.acknowledged += 1,
@@ -327,52 +327,6 @@ impl Model {
         }
     }
 
-    /// The table "Acknowledgements and the ack deadline".
-    pub(super) fn settle(&mut self, name: Name, action: Action, only: Option<usize>) -> Outcome {
-        let subscription = self.subscriptions.get(&name).ok_or(Rejection::Unspecified)?;
-        let places = subscription.held(only);
-        unspecified_if(places.is_empty() || !subscription.consumer.offers(action) || !self.is_permitted(subscription))?;
-        unspecified_if(places.iter().any(|place| subscription.entries[place].is_post_abandoned))?;
-        // A transaction acknowledges the deliveries of one partition.
-        unspecified_if(action == Action::Commit && places.iter().any(|it| it.partition != places[0].partition))?;
-        // A paused subscription charges no attempt, and the manual doesn't say what becomes of the error and the pause.
-        let is_failure = !matches!(action, Action::Ack | Action::Commit | Action::Extend | Action::Release);
-        unspecified_if(is_failure && subscription.is_paused)?;
-        if action == Action::AbandonInTransfer {
-            self.transfer_leaders(subscription.topic)?;
-        }
-
-        // Only a native nack has an error text.
-        let is_native = matches!(subscription.consumer, Consumer::Pull | Consumer::Stream);
-        let has_text = is_native && matches!(action, Action::Nack | Action::DeadLetter);
-        let now_ms = self.now_ms;
-        for place in places {
-            let data = self.subscription_with_topic(name)?.1.messages[&place].content.data.clone();
-            let error = has_text.then(|| self.store_text(TextKind::ErrorText, Some(&data)));
-            let (subscription, topic) = self.subscription_with_topic(name)?;
-            let policy = subscription.dead_letters;
-            let Some(entry) = subscription.entries.get_mut(&place) else { continue };
-            match action {
-                Action::Ack | Action::Commit => subscription.handle(place, State::Done, topic),
-                Action::Extend => {}
-                Action::Release => entry.state = State::Open,
-                Action::Nack | Action::DeadLetter | Action::Abandon | Action::AbandonInTransfer => {
-                    entry.state = State::Open;
-                    entry.failed_attempts += 1;
-                    entry.last_error = error.or(entry.last_error.take());
-                    entry.retry_at_ms = if subscription.has_backoff { now_ms + BACKOFF_MS } else { 0 };
-                    // Without a policy, a request for a dead letter is an ordinary nack.
-                    if policy.is_some_and(|it| action == Action::DeadLetter || entry.failed_attempts >= it.attempts) {
-                        subscription.dead_letter(place, topic);
-                    } else {
-                        subscription.totals.redelivered += 1;
-                    }
-                }
-            }
-        }
-        Ok(Answer::Done)
-    }
-
     /// A cancel ends a message that is scheduled, waiting or retrying, and on request one that is running.
     /// Repeating it gives the same answer.
     pub(super) fn cancel(&mut self, name: Name, position: usize, even_if_running: bool) -> Outcome {
@@ -460,6 +414,7 @@ impl Model {
         let copies = Vec::from_iter(self.due(subscription).map(copy_of));
 
         let sender = Sender::Route(subscription.topic);
+        let now_ms = self.now_ms;
         for (place, is_matched, copy) in copies {
             let (subscription, topic) = self.subscription_with_topic(name).ok()?;
             match (copy, subscription.dead_letters) {
@@ -472,28 +427,11 @@ impl Model {
                     let attempts = if is_matched { policy.attempts } else { 0 };
                     subscription.entries.entry(place).and_modify(|entry| entry.failed_attempts = attempts);
                     subscription.totals.redelivered += u64::from(attempts.saturating_sub(1));
-                    subscription.dead_letter(place, topic);
+                    subscription.dead_letter(place, topic, now_ms);
                 }
                 (None, None) => subscription.skip(place, Skip::Failed),
             }
         }
         Some(())
-    }
-}
-
-impl Consumer {
-    /// Whether the consumer's leases are independent of its connection, and so outlast a transfer of leadership.
-    pub(crate) fn keeps_leases(self) -> bool {
-        !matches!(self, Self::Stream | Self::ShareGroup)
-    }
-
-    /// Whether the driver can send an action in the consumer's protocol.
-    pub(crate) fn offers(self, action: Action) -> bool {
-        match self {
-            Self::Pull => true,
-            Self::Stream => matches!(action, Action::Ack | Action::Nack | Action::Release | Action::DeadLetter),
-            Self::ShareGroup => matches!(action, Action::Ack | Action::Nack | Action::DeadLetter),
-            Self::PubSub | Self::Push => matches!(action, Action::Ack | Action::Nack),
-        }
     }
 }

@@ -216,9 +216,10 @@ impl Model {
         let source = self.source_of(name, content);
         let mismatch = |kind: &str| Mismatch::new(kind, source, format!("{place} of {name} is {content:?}"));
         let letter = self.letters_for(name).into_iter().find(|(_, letter)| letter == content);
-        // A dead letter's age counts from the failure, for which the model knows only the earliest time.
-        let sending = letter.as_ref().and_then(|(subscription, _)| self.subscriptions.get(subscription));
-        let appended_ms = sending.and_then(|subscription| subscription.first_used_ms).unwrap_or(self.now_ms);
+        // A dead letter's age counts from the failure, however long the letter has waited since.
+        let attributes = letter.as_ref().and(content.letter.as_ref());
+        let original = attributes.and_then(|it| self.topics.get(&it.topic)?.messages.get(&it.place));
+        let appended_ms = original.and_then(|original| original.first_failed_ms).unwrap_or(self.now_ms);
         let topic = self.topics.get_mut(&name).ok_or_else(|| mismatch("a message in a deleted topic"))?;
         let position = topic.incoming.iter().position(|(_, incoming)| incoming == content);
         let sender = position.map(|position| topic.incoming[position].0);
@@ -274,6 +275,7 @@ impl Model {
             is_recorded: self.records_handled(name),
             is_abandoned: false,
             is_redriven: false,
+            first_failed_ms: None,
             failed_ms: None,
             last_removable_ms: None,
             reported_ms: None,

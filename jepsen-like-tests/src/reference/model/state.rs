@@ -118,6 +118,8 @@ pub(crate) struct Message {
     pub(crate) is_abandoned: bool,
     /// The message is a dead letter that a redrive has used.
     pub(crate) is_redriven: bool,
+    /// When the message first became dead in a subscription. None of its dead letters is older.
+    pub(crate) first_failed_ms: Option<u64>,
     /// The earliest time at which the message may last have become dead in a subscription.
     pub(crate) failed_ms: Option<u64>,
     /// When a change last ended the permission to remove the message, as long as a removal may still be under way.
@@ -336,7 +338,7 @@ pub(crate) struct Subscription {
     pub(crate) is_paused: bool,
     /// A consumer has asked for messages. The leader may read ahead from then on.
     pub(crate) has_had_consumer: bool,
-    /// When the first pull or cancel came. The leader dates failures by a clock that ignores all later jumps.
+    /// When the first pull or cancel came. No message has failed before that time.
     pub(crate) first_used_ms: Option<u64>,
     /// One entry for each message of the topic.
     pub(crate) entries: BTreeMap<Place, Entry>,

@@ -9,9 +9,12 @@ use super::DispatchLoop;
 
 impl DispatchLoop {
     /// The command for the dispatcher's last settlement.
-    pub(super) fn settle_command(&mut self, settlement: Settlement) -> PartitionCommand {
-        let level = self.cluster.router.groups().level();
+    pub(super) fn settle_command(&mut self, mut settlement: Settlement) -> PartitionCommand {
+        let step_ms = self.clock.step_ms();
+        shift_times(&mut settlement, step_ms);
         let notes = self.dispatcher.notes(self.clock.now_ms());
+
+        let level = self.cluster.router.groups().level();
         let exclusions = self.dispatcher.exclusions();
         let cancelled = self.dispatcher.cancellations();
         let has_failures = !settlement.dead.is_empty() || settlement.expired > 0;
@@ -35,5 +38,14 @@ impl DispatchLoop {
         } else {
             PartitionCommand::DeadLettersSent { subscription, next: number + 1 }
         }
+    }
+}
+
+/// Converts a settlement's times from the actor's monotonic clock to the time of day. Whoever reads them from the log
+/// compares them with the wall clock, as retention does with the age of a dead letter.
+fn shift_times(settlement: &mut Settlement, step_ms: i64) {
+    for (_, letter) in &mut settlement.dead {
+        letter.first_delivered_ms = letter.first_delivered_ms.saturating_add_signed(step_ms);
+        letter.returned_ms = letter.returned_ms.saturating_add_signed(step_ms);
     }
 }
