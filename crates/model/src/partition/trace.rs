@@ -58,6 +58,12 @@ impl Notes {
         Self { time_ms, notes }
     }
 
+    /// Moves the time of the settlement, and with it the delivery times, to a clock that is `ahead_ms` ahead.
+    #[must_use]
+    pub fn shifted(self, ahead_ms: i64) -> Self {
+        Self { time_ms: self.time_ms.saturating_add_signed(ahead_ms), ..self }
+    }
+
     /// The messages with this outcome.
     pub(super) fn offsets(&self, outcome: TraceOutcome) -> impl Iterator<Item = Range<Offset>> {
         let notes = self.notes.iter().filter(move |note| note.outcome == outcome);

@@ -343,6 +343,10 @@ impl DispatchLoop {
     fn report_gauges(&mut self) {
         let mut now = self.dispatcher.gauges();
         now.reached_limit = now.reached_limit.or(self.lacks_memory.then_some((DeliveryLimit::Memory, 0)));
+        if let BreakerState::Open { since_ms, .. } = &mut now.breaker {
+            *since_ms = since_ms.saturating_add_signed(self.clock.step_ms());
+        }
+
         let is_open = |gauges: Gauges| matches!(gauges.breaker, BreakerState::Open { .. });
         let subscription = self.filtering.subscription();
         let partition = &self.partition;

@@ -12,7 +12,7 @@ impl DispatchLoop {
     pub(super) fn settle_command(&mut self, mut settlement: Settlement) -> PartitionCommand {
         let step_ms = self.clock.step_ms();
         shift_times(&mut settlement, step_ms);
-        let notes = self.dispatcher.notes(self.clock.now_ms());
+        let notes = self.dispatcher.notes(self.clock.now_ms()).shifted(step_ms);
 
         let level = self.cluster.router.groups().level();
         let exclusions = self.dispatcher.exclusions();
@@ -42,8 +42,13 @@ impl DispatchLoop {
 }
 
 /// Converts a settlement's times from the actor's monotonic clock to the time of day. Whoever reads them from the log
-/// compares them with the wall clock, as retention does with the age of a dead letter.
+/// compares them with the wall clock, as retention does with the age of a dead letter, and the next leader with the
+/// due time of a retry.
 fn shift_times(settlement: &mut Settlement, step_ms: i64) {
+    for (_, retry) in &mut settlement.retries {
+        retry.first_delivered_ms = retry.first_delivered_ms.saturating_add_signed(step_ms);
+        retry.due_ms = retry.due_ms.saturating_add_signed(step_ms);
+    }
     for (_, letter) in &mut settlement.dead {
         letter.first_delivered_ms = letter.first_delivered_ms.saturating_add_signed(step_ms);
         letter.returned_ms = letter.returned_ms.saturating_add_signed(step_ms);

@@ -2,7 +2,7 @@
 
 use quorate_model::AckId;
 use quorate_model::partition::subscription::deliver::{
-    Answer, CancelMode, Dispatcher, LeaseId, Outcome, Return, SessionId, WaiterId,
+    Answer, CancelMode, Dispatcher, Inspection, LeaseId, Outcome, Return, SessionId, WaiterId,
 };
 use quorate_model::partition::subscription::{KeyHash, Position};
 use tokio::sync::oneshot;
@@ -27,13 +27,22 @@ impl DispatchLoop {
             DispatchCommand::Transfer(ended) => self.transfer = Some(ended),
             DispatchCommand::Inspect(positions, answer) => {
                 self.apply_prefetch_progress();
-                _ = answer.send(positions.into_iter().map(|position| self.dispatcher.inspect(position)).collect());
+                _ = answer.send(positions.into_iter().map(|position| self.inspect(position)).collect());
             }
             DispatchCommand::Cancel { position, key, mode, answer } => self.handle_cancel(position, key, mode, answer),
             DispatchCommand::Leave { session, how } => self.handle_leave(session, how),
             DispatchCommand::Settled(positions) => self.handle_settled_by_transaction(&positions),
             DispatchCommand::Settle { ack_action, pending_acks } => self.handle_acks(&ack_action, pending_acks),
         }
+    }
+
+    /// The dispatcher's view of a message, with the time of its delivery as a time of day.
+    fn inspect(&self, position: Position) -> Inspection {
+        let mut inspection = self.dispatcher.inspect(position);
+        if let Some((_, delivered_ms)) = &mut inspection.in_flight {
+            *delivered_ms = delivered_ms.saturating_add_signed(self.clock.step_ms());
+        }
+        inspection
     }
 
     fn handle_cancel(

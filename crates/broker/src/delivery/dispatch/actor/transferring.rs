@@ -21,6 +21,8 @@ impl DispatchLoop {
         let committed = self.commit_pending().await;
         self.has_kept_leases.store(committed.is_ok(), Ordering::Release);
         if let Some(leases) = self.dispatcher.transferred_leases(self.clock.now_ms()).filter(|_| committed.is_ok()) {
+            // The next actor's clock begins at the time of day.
+            let leases = leases.shifted(self.clock.step_ms());
             self.stored_leases.put(self.group.id(), self.term, self.subscription, leases);
         }
         if let Some(transfer) = self.transfer {

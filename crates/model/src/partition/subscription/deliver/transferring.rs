@@ -72,6 +72,16 @@ impl TransferredLeases {
         self.leases.iter_mut().for_each(|lease| lease.remaining_ms = lease.remaining_ms.saturating_sub(elapsed_ms));
         self
     }
+
+    /// Moves the delivery times to a clock that is `ahead_ms` ahead. The time that each lease has left stays the same.
+    #[must_use]
+    pub fn shifted(mut self, ahead_ms: i64) -> Self {
+        for lease in &mut self.leases {
+            lease.first_delivered_ms = lease.first_delivered_ms.saturating_add_signed(ahead_ms);
+            lease.delivered_ms = lease.delivered_ms.saturating_add_signed(ahead_ms);
+        }
+        self
+    }
 }
 
 impl Dispatcher {
