@@ -215,9 +215,9 @@ impl Run {
             _ => self.call(step, expected).await?,
         }
         if needs_pause {
-            sleep(NOTICE_TIME).await;
+            self.sleep_and_read(NOTICE_TIME).await?;
         }
-        self.await_background_ends().await;
+        self.await_background_ends().await?;
 
         if let Some(topic) = topic.filter(|_| self.model.setup.compares_every_step) {
             self.compare_subscriptions_of(topic).await?;
@@ -321,7 +321,10 @@ impl Run {
                 // arrive any earlier, so the broker's time for it begins now.
                 began = Instant::now();
             }
-            self.await_background_ends().await;
+            // The messages that arrive during that wait may need a pull, or cause further ends.
+            if self.await_background_ends().await? {
+                continue;
+            }
 
             match self.outstanding_work().await? {
                 None => return Ok(()),
@@ -414,12 +417,14 @@ impl Run {
         Ok(())
     }
 
-    /// Waits for the ends that no reply confirms. A leader commits them within a second.
-    async fn await_background_ends(&mut self) {
-        let has_new_ends = self.note_totals();
-        if self.note_transitions() || has_new_ends {
-            sleep(NOTICE_TIME).await;
+    /// Waits for the ends that no reply confirms. A leader commits them within a second. Returns whether it waited.
+    async fn await_background_ends(&mut self) -> Result<bool, Mismatch> {
+        let has_new_totals = self.note_totals();
+        let has_new_ends = self.note_transitions() || has_new_totals;
+        if has_new_ends {
+            self.sleep_and_read(NOTICE_TIME).await?;
         }
+        Ok(has_new_ends)
     }
 
     /// Notes the totals, and returns whether a message has failed or expired since the last call. After a seek, a
