@@ -6,6 +6,10 @@ use crate::reference::operations::{Action, Consumer, Name};
 /// The pause after a failed attempt, in a subscription that has one.
 pub(crate) const BACKOFF_MS: u64 = 10_000;
 
+/// The time until a lease expires that is abandoned in a transfer. The driver shortens it to three seconds, and the
+/// transfer adds one.
+const TRANSFERRED_LEASE_END_MS: u64 = 4_000;
+
 impl Model {
     /// The table "Acknowledgements and the ack deadline".
     pub(super) fn settle(&mut self, name: Name, action: Action, only: Option<usize>) -> Outcome {
@@ -26,6 +30,7 @@ impl Model {
         let is_native = matches!(subscription.consumer, Consumer::Pull | Consumer::Stream);
         let has_text = is_native && matches!(action, Action::Nack | Action::DeadLetter);
         let now_ms = self.now_ms;
+        let lease_end_ms = now_ms + if action == Action::AbandonInTransfer { TRANSFERRED_LEASE_END_MS } else { 0 };
         for place in places {
             let data = self.subscription_with_topic(name)?.1.messages[&place].content.data.clone();
             let error = has_text.then(|| self.store_text(TextKind::ErrorText, Some(&data)));
@@ -40,7 +45,7 @@ impl Model {
                     entry.state = State::Open;
                     entry.failed_attempts += 1;
                     entry.last_error = error.or(entry.last_error.take());
-                    entry.retry_at_ms = if subscription.has_backoff { now_ms + BACKOFF_MS } else { 0 };
+                    entry.retry_at_ms = if subscription.has_backoff { lease_end_ms + BACKOFF_MS } else { 0 };
                     // Without a policy, a request for a dead letter is an ordinary nack.
                     if policy.is_some_and(|it| action == Action::DeadLetter || entry.failed_attempts >= it.attempts) {
                         subscription.dead_letter(place, topic, now_ms);
