@@ -151,9 +151,9 @@ impl Run {
                 }
             }
             steps.extend(self.step_to_next_due_time().filter(|_| steps.is_empty()));
-            is_first_round = false;
 
-            let mut has_progress = false;
+            // A subscription that a revocation has stopped refuses its pull, so the first round may achieve nothing.
+            let mut has_progress = std::mem::take(&mut is_first_round);
             for step in steps {
                 has_progress |= self.step(step).await?.is_ok();
             }
