@@ -1,6 +1,6 @@
 //! The rules for a consumer's answers to its deliveries: acks, nacks, extensions and leases that expire.
 
-use super::{Answer, Model, Outcome, Rejection, State, TextKind, unspecified_if};
+use super::{Answer, Model, Outcome, Place, Rejection, State, Subscription, TextKind, unspecified_if};
 use crate::reference::operations::{Action, Consumer, Name};
 
 /// The pause after a failed attempt, in a subscription that has one.
@@ -9,6 +9,18 @@ pub(crate) const BACKOFF_MS: u64 = 10_000;
 /// The time until a lease expires that is abandoned in a transfer. The driver shortens it to three seconds, and the
 /// transfer adds one.
 const TRANSFERRED_LEASE_END_MS: u64 = 4_000;
+
+/// Even immediate retries of a push subscription pause, for 100 ms at first and twice as long after each failure. After
+/// this many failures, the pause is still well within the time for which the run awaits a post.
+const IMMEDIATE_PUSH_FAILURES_MAX: u32 = 8;
+
+impl Subscription {
+    /// Whether a further failure of a held message begins a pause that the run wouldn't wait for.
+    fn would_pause_too_long(&self, place: Place) -> bool {
+        let is_immediate_push = self.consumer == Consumer::Push && !self.has_backoff;
+        is_immediate_push && self.entries[&place].failed_attempts >= IMMEDIATE_PUSH_FAILURES_MAX
+    }
+}
 
 impl Model {
     /// The table "Acknowledgements and the ack deadline".
@@ -22,6 +34,7 @@ impl Model {
         // A paused subscription charges no attempt, and the manual doesn't say what becomes of the error and the pause.
         let is_failure = !matches!(action, Action::Ack | Action::Commit | Action::Extend | Action::Release);
         unspecified_if(is_failure && subscription.is_paused)?;
+        unspecified_if(is_failure && places.iter().any(|place| subscription.would_pause_too_long(*place)))?;
         if action == Action::AbandonInTransfer {
             self.transfer_leaders(subscription.topic)?;
         }
