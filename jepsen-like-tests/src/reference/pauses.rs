@@ -29,6 +29,14 @@ fn has_handled_message(model: &Model, topic: TopicName) -> bool {
     model.topics.get(&topic).is_some_and(|topic| topic.messages.values().any(|message| message.is_handled))
 }
 
+/// Whether a step makes a handled job of a queue unhandled. `before` and `after` are the model's states around it.
+fn reopens_handled_job(step: Step, before: &Model, after: &Model) -> bool {
+    let topics = step.topic(before).and_then(|name| before.topics.get(&name).zip(after.topics.get(&name)));
+    let Some((old, new)) = topics.filter(|(old, _)| old.settings.is_queue) else { return false };
+    let mut handled = old.messages.iter().filter(|(_, message)| message.is_handled);
+    handled.any(|(place, _)| new.messages.get(place).is_some_and(|message| !message.is_handled))
+}
+
 /// Whether a leader must examine the handled messages after a step, before a further step changes them. `before` and
 /// `after` are the model's states around the step.
 pub(super) fn changes_handled_messages(step: Step, before: &Model, after: &Model) -> bool {
@@ -37,6 +45,8 @@ pub(super) fn changes_handled_messages(step: Step, before: &Model, after: &Model
             before.topics[&topic].settings.is_queue
                 && (has_handled_message(after, topic) || after.subscriptions_of(topic).next().is_some())
         }),
+        // A leader reopens the messages of unsent letters up to a second after the removal of their policy.
+        Step::UpdateSubscription { .. } if reopens_handled_job(step, before, after) => true,
         _ => after.topics.keys().copied().any(|topic| {
             let loses_record = matches!(step, Step::Copy { method: CopyMethod::OlderBackup, .. });
             let had_record = before.records_handled(topic) && !loses_record;

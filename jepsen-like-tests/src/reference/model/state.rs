@@ -283,6 +283,11 @@ impl Entry {
     pub(crate) fn is_settled(&self) -> bool {
         !matches!(self.state, State::Open | State::Held)
     }
+
+    /// Whether the message is unsettled after a failed attempt or a redrive. A consumer may hold it again.
+    pub(crate) fn has_retry(&self) -> bool {
+        !self.is_settled() && (self.failed_attempts > 0 || self.is_redriven)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

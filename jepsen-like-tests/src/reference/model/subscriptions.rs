@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     Answer, DeadLetterPolicy, Entry, Model, Outcome, Place, Rejection, Route, Skip, State, Subscription, TextKind,
-    Totals, only_one_of, refuse_if, unspecified_if,
+    Topic, Totals, only_one_of, refuse_if, unspecified_if,
 };
 use crate::reference::operations::{
     Caller, Consumer, Filter, LogEnd, Name, Role, SubscriptionChange, SubscriptionOptions, TopicName, Unhandled,
@@ -205,7 +205,7 @@ impl Model {
         if has_new_filter && old.has_had_consumer {
             self.reach_messages(name);
         }
-        let (subscription, _) = self.subscription_with_topic(name)?;
+        let (subscription, topic) = self.subscription_with_topic(name)?;
         subscription.change(change, |_| owner);
         if has_new_filter {
             subscription.snapshot = None;
@@ -214,7 +214,7 @@ impl Model {
         // Law 2: without a policy, the unsent dead letters are delivered again, because no state may lack an exit.
         if subscription.dead_letters.is_none() {
             for letter in std::mem::take(&mut subscription.unsent_letters) {
-                subscription.reopen(letter.place);
+                subscription.reopen(letter.place, topic);
             }
         }
         Ok(Answer::Done)
@@ -344,11 +344,7 @@ impl Model {
 
         let (subscription, source) = self.subscription_with_topic(name)?;
         for place in redriven.keys() {
-            subscription.reopen(*place);
-            if let Some(message) = source.messages.get_mut(place) {
-                message.is_handled = false;
-                message.is_abandoned = false;
-            }
+            subscription.reopen(*place, source);
         }
         let letters = self.topic_mut(policy.topic)?;
         letters.has_redrive_marks |= !redriven.is_empty();
@@ -389,9 +385,16 @@ impl Subscription {
         })
     }
 
-    fn reopen(&mut self, place: Place) {
-        if let Some(entry) = self.entries.get_mut(&place).filter(|entry| entry.state == State::Dead) {
+    /// Gives a dead message new attempts, which makes it unhandled even if another subscription has handled it. A
+    /// message that has failed again since a seek keeps its attempts, but becomes unhandled too.
+    fn reopen(&mut self, place: Place, topic: &mut Topic) {
+        let Some(entry) = self.entries.get_mut(&place) else { return };
+        if entry.state == State::Dead {
             *entry = Entry { is_redriven: true, ..Entry::new(State::Open) };
+        }
+        if let Some(message) = topic.messages.get_mut(&place).filter(|_| entry.has_retry()) {
+            message.is_handled = false;
+            message.is_abandoned = false;
         }
     }
 }
