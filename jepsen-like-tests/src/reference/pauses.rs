@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::mismatch::Mismatch;
-use super::model::{Model, Rejection, TopicSettings};
+use super::model::{Answer, Model, Rejection, TopicSettings};
 use super::operations::{Action, Consumer, CopyMethod, Filter, Name, Step, TopicName};
 use super::run::{NOTICE_TIME, Run};
 
@@ -59,6 +59,7 @@ impl Run {
     /// Brings the broker into a state in which the manual determines the result of the step.
     pub(super) async fn prepare(&mut self, step: Step) -> Result<(), Mismatch> {
         self.await_skips(step).await?;
+        self.await_beginning(step).await?;
         let topic = step.topic(&self.model);
         let is_queue = topic.and_then(|topic| self.model.topics.get(&topic)).is_some_and(|it| it.settings.is_queue);
         let has_handled = |model: &Model| topic.is_some_and(|topic| has_handled_message(model, topic));
@@ -143,6 +144,29 @@ impl Run {
         let has_new_work = removable.iter().any(|(message, state)| self.awaited_removals.get(message) != Some(state));
         self.awaited_removals = removable;
         has_new_work
+    }
+
+    /// Notes when the cleanup will have ended a subscription that `step` has just deleted from a queue.
+    pub(super) fn note_deletion(&mut self, step: Step, topic: Option<TopicName>) {
+        let queue = topic.filter(|topic| self.model.topics.get(topic).is_some_and(|it| it.settings.is_queue));
+        if let (Step::DeleteSubscription { .. }, Some(queue)) = (step, queue) {
+            self.deletions_ended_at.insert(queue, Instant::now() + NOTICE_TIME);
+        }
+    }
+
+    /// The time until which a step must wait for its subscription to begin. A queue's new subscription begins only when
+    /// the cleanup has ended the deleted ones. A pull that expects no message would give up before that, and so would
+    /// not reach the messages that it must skip or end. Any other pull waits for its messages.
+    pub(super) fn delayed_beginning(&self, step: Step) -> Option<Instant> {
+        let ended_at = *self.deletions_ended_at.get(&step.topic(&self.model)?)?;
+        let is_early_pull = matches!(step, Step::Pull { .. }) && Instant::now() < ended_at;
+        (is_early_pull && self.model.clone().apply(step) == Ok(Answer::Delivered(0))).then_some(ended_at)
+    }
+
+    async fn await_beginning(&mut self, step: Step) -> Result<(), Mismatch> {
+        let Some(begun_at) = self.delayed_beginning(step) else { return Ok(()) };
+        sleep_until(begun_at).await;
+        self.catch_up().await
     }
 
     /// Pauses, but goes on reading the logs while messages are awaited. A post names its message only by an id, which

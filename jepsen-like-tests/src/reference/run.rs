@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::adoption::{adopt_late_arrivals, adopt_logs, apply_with_reply};
 use super::driver::{Driver, Reply, simulate};
@@ -80,6 +80,7 @@ pub fn run(sequence: &Sequence, known: &KnownFaults) -> Result<Report, String> {
             new_posts: VecDeque::new(),
             totals: BTreeMap::new(),
             skips_committed_at: Instant::now(),
+            deletions_ended_at: BTreeMap::new(),
             report: Report::default(),
         };
         match run.all_steps(&sequence).await {
@@ -109,6 +110,8 @@ pub(super) struct Run {
     totals: BTreeMap<Name, Totals>,
     /// When the leaders will have committed the latest skips of messages that a filter doesn't match.
     pub(super) skips_committed_at: Instant,
+    /// When the cleanup of each queue will have ended the subscription that was deleted last.
+    pub(super) deletions_ended_at: BTreeMap<TopicName, Instant>,
     report: Report,
 }
 
@@ -214,6 +217,7 @@ impl Run {
             Step::Wait {} => self.await_retries().await?,
             _ => self.call(step, expected).await?,
         }
+        self.note_deletion(step, topic);
         if needs_pause {
             self.sleep_and_read(NOTICE_TIME).await?;
         }
@@ -406,6 +410,9 @@ impl Run {
         self.model.reach_messages(name);
         let pull = Step::Pull { name, count: 1_000 };
         let Ok(Answer::Delivered(count)) = self.model.clone().apply(pull) else { return Ok(()) };
+        if let Some(begun_at) = self.delayed_beginning(pull) {
+            sleep_until(begun_at).await;
+        }
         self.note(format!("the driver pulls and releases {count} messages of {name}"));
         let deliveries = self.driver.pull_and_release(name, count).await?;
         adopt_late_arrivals(&mut self.model, &mut self.driver, name, &deliveries).await?;
