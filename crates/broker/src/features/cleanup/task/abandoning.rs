@@ -65,12 +65,13 @@ impl LedPartition<'_> {
     /// Continues the search for the jobs that a deleted subscription still had to process. Returns `None` until the
     /// search is complete.
     ///
-    /// Only the leader's memory has the subscription's filter now. Without the filter, every unsettled job is owed.
+    /// Only the node's memory has the subscription's filter now. Without the filter, every unsettled job is owed.
     async fn owed_by_deleted(
         &self,
         state: &mut CleanupState,
         id: SubscriptionId,
     ) -> Result<Option<OffsetSet>, ApiError> {
+        // The results of the last period are reused, unless the filter has changed since then.
         let unwanted = state.unwanted.get(&id);
         state.deleted_search.take_if(|search| search.subscription != id);
         let search = state.deleted_search.get_or_insert_with(|| {
@@ -81,8 +82,8 @@ impl LedPartition<'_> {
         });
 
         let is_overdue = search.began.elapsed() >= SEARCH_TIME_MAX;
-        let filter = unwanted.filter(|_| !is_overdue).map_or("", |it| it.text.as_str());
-        let holder = |machine: &_| vec![Holder::of_subscription(machine, id, "", filter, Offset::ZERO)];
+        let filter = self.cluster.map.deleted_filter(id).filter(|_| !is_overdue).unwrap_or_default();
+        let holder = |machine: &_| vec![Holder::of_subscription(machine, id, "", &filter, Offset::ZERO)];
         let settled = self.settled_by(&mut search.state, holder).await?;
         let usage = self.usage(&mut search.state, &settled).await?;
         if usage.present.count(&(usage.searched_end..search.end)) > 0 && !is_overdue {

@@ -33,7 +33,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(super) struct FilterSearch {
     /// The source text of `filter`. A change of the text restarts the search.
-    pub(super) text: String,
+    text: String,
     filter: Arc<Filter>,
     /// The result so far. Its range has the searched offsets, and its list the messages that are still needed: those
     /// that match, and those for which the evaluation has failed.
