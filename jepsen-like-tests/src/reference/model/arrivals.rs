@@ -6,6 +6,14 @@
 use super::{Model, Place, Subscription};
 use crate::reference::operations::{Name, Step, TopicName};
 
+impl Subscription {
+    /// Whether a seek has reopened the message of an unsent dead letter.
+    fn has_letter_of_unsettled_message(&self) -> bool {
+        let mut entries = self.unsent_letters.iter().filter_map(|letter| self.entries.get(&letter.place));
+        entries.any(|entry| !entry.is_settled())
+    }
+}
+
 impl Model {
     /// Whether messages wait for a queue in which some partitions are full and others have room.
     fn may_receive_during_step(&self, name: TopicName) -> bool {
@@ -42,7 +50,8 @@ impl Model {
         topic.is_some_and(|topic| self.may_receive_during_step(topic))
     }
 
-    /// Whether a step drops, stops or changes a dead letter that may be on its way to a partition with room.
+    /// Whether a step drops, stops or changes a dead letter that may be on its way to a partition with room, or
+    /// changes whether that letter handles its job.
     pub(crate) fn races_with_letter(&self, step: Step) -> bool {
         self.subscriptions.values().any(|sender| {
             let Some(policy) = sender.dead_letters else { return false };
@@ -55,6 +64,11 @@ impl Model {
                 Step::UpdateTopic { topic, change } => topic == policy.topic && change.tiered.is_some(),
                 Step::UpdateSubscription { name, change } => is_self_running(name) && change.attempts.is_some(),
                 Step::DeleteSubscription { name } => is_self_running(name),
+                // A letter doesn't handle a job that is being retried, and these steps begin or end a retry.
+                Step::Settle { name, .. }
+                | Step::Seek { name, .. }
+                | Step::SeekToMessage { name, .. }
+                | Step::SeekToSnapshot { name } => name == sender.name && sender.has_letter_of_unsettled_message(),
                 Step::Revoke { .. } | Step::SetMode { closed: true } => true,
                 _ => false,
             };

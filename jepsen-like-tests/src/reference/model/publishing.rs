@@ -285,13 +285,15 @@ impl Model {
         }
     }
 
-    /// A dead message counts as handled once its letter is published.
+    /// A dead message counts as handled once its letter is published, unless it is being retried after a seek.
     fn note_letter_sent(&mut self, letter: &LetterAttributes) {
         let Ok((subscription, topic)) = self.subscription_with_topic(letter.subscription) else { return };
         if let Some(position) = subscription.unsent_letters.iter().position(|unsent| unsent == letter) {
             subscription.unsent_letters.remove(position);
         }
-        topic.mark_handled(letter.place);
+        if !subscription.entries.get(&letter.place).is_some_and(Entry::has_retry) {
+            topic.mark_handled(letter.place);
+        }
     }
 
     /// Lets every awaited message appear, as a broker might. The generator uses this in place of a broker.
