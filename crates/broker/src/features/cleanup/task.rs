@@ -86,6 +86,8 @@ struct CleanupState {
     /// The subscription in which redrives mark the dead letters that they have sent again. It is no consumer, so its
     /// deletion abandons no job.
     redrive_marks: Option<SubscriptionId>,
+    /// Whether the leader has made sure that no announcement is older than the topic's change into a queue.
+    has_renewed_announcements: bool,
     /// When the leader last began a rewrite that frees a queue.
     freed: Option<Instant>,
     /// The bytes of unneeded messages that stayed in the last period, because the topic allows no rewrite.
@@ -159,7 +161,10 @@ impl Cleaner {
             led.keep_record(recording.contains(&led.id.topic) || led.map.starts_at_unhandled(led.id.topic)).await?;
             led.confirm_record(&mut state).await?;
             led.abandon_jobs(&mut state).await?;
-            if !led.map.cleanup(led.id.topic).is_queue {
+            if led.map.cleanup(led.id.topic).is_queue {
+                led.renew_announcements(&mut state).await?;
+            } else {
+                state.has_renewed_announcements = false;
                 led.review_dead_letters(&mut state).await?;
             }
             let of_queue = led.free_settled(&mut state).await?;

@@ -164,6 +164,27 @@ impl LedPartition<'_> {
         self.announce(state, &unhandled, log_end).await
     }
 
+    /// Announces a queue's jobs again if they may have been announced before the topic became a queue. A dead-letter
+    /// topic announces its messages too, and their time as unhandled jobs must not count from then.
+    ///
+    /// The map has only the time of the topic's last update. So a leader does this once, when it first finds the topic
+    /// to be a queue, for all announcements before that update.
+    pub(super) async fn renew_announcements(&self, state: &mut CleanupState) -> Result<(), ApiError> {
+        if state.has_renewed_announcements {
+            return Ok(());
+        }
+
+        let updated_ms = self.map.topic_updated_ms(&self.topic);
+        let earlier = self.handled().unwrap_or_default().announced.selected(|time_ms| time_ms < updated_ms);
+        if !earlier.is_empty() && !self.is_copy() {
+            // One command withdraws and adds them, so that a removal is counted at any moment.
+            let time_ms = self.cluster.env.wall_clock_ms();
+            self.propose_jobs(JobsStep::Announce { time_ms, added: earlier.clone(), withdrawn: earlier }).await?;
+        }
+        state.has_renewed_announcements = true;
+        Ok(())
+    }
+
     /// Returns the jobs that wait in a queue without a consumer. They wait for the first subscription, so their
     /// announcements are withdrawn.
     pub(super) async fn review_waiting(&self, state: &mut CleanupState, usage: &Usage) -> Result<OffsetSet, ApiError> {
