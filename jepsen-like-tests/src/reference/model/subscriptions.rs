@@ -198,6 +198,7 @@ impl Model {
         let has_exhausted = new.entries.values().any(|entry| !entry.is_settled() && is_exhausted(entry));
         unspecified_if(new.consumer == Consumer::ShareGroup && has_exhausted)?;
         unspecified_if(new.dead_letters.is_none() && old.has_letter_with_doubtful_end())?;
+        unspecified_if(new.dead_letters.is_none() && self.reopens_failure_in_stopped_route(&new))?;
         let has_new_filter = new.filter != old.filter;
         unspecified_if(has_new_filter && self.depends_on_read_ahead(old, new.filter))?;
 
@@ -218,6 +219,15 @@ impl Model {
             }
         }
         Ok(Answer::Done)
+    }
+
+    /// Whether a route that isn't running has an unsent letter for a message that its condition doesn't take. Without a
+    /// policy, that message is reopened, and the manual doesn't say whether it is backlog until the route runs again.
+    fn reopens_failure_in_stopped_route(&self, subscription: &Subscription) -> bool {
+        let mut messages = subscription.unsent_letters.iter().filter_map(|it| self.entry_at(subscription, it.place));
+        subscription.route.is_some()
+            && !self.is_running(subscription)
+            && messages.any(|(entry, it)| entry.state == State::Dead && subscription.filter.evaluate(it) != Some(true))
     }
 
     /// Whether a message's fate under a new filter depends on how far the leader has read ahead.
