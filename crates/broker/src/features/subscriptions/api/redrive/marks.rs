@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_model::level::ENDS_LEVEL;
 use quorate_model::partition::Acknowledged;
 use quorate_model::partition::commit::Request;
-use quorate_model::partition::subscription::{Position, Snapshot};
+use quorate_model::partition::rewrite::CleanupStep;
+use quorate_model::partition::subscription::{EndsStep, Position, Snapshot};
 use quorate_model::{
-    ClusterMap, MetaCommand, MetaReply, NewSubscription, Reason, Reply, RetryPolicy, SubscriptionInfo,
-    SubscriptionName, TopicState,
+    ClusterMap, MetaCommand, MetaReply, NewSubscription, PartitionCommand, Reason, Reply, RetryPolicy,
+    SubscriptionInfo, SubscriptionName, TopicState,
 };
 
 use crate::log::read::Start;
@@ -67,6 +69,7 @@ impl<'a> Marks<'a> {
         let Reply::Subscription(Ok(begun)) = session.execute_in(partition, &begin, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
+        self.begin_record_of_ends(partition, &subscription, deadline).await?;
 
         // A commit fails as a whole if a concurrent redrive has marked one of its positions. It is then repeated
         // without the marked positions.
@@ -90,6 +93,25 @@ impl<'a> Marks<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Begins the subscription's record of ends, unless it has one. A dispatcher does that for other subscriptions, but
+    /// marks are written without one. A restored or promoted partition takes marks without that record for those of an
+    /// older backup, and in its own copies they would no longer count as handled.
+    async fn begin_record_of_ends(
+        &self,
+        partition: &Partition,
+        subscription: &SubscriptionInfo,
+        deadline: Deadline,
+    ) -> Result<(), ApiError> {
+        let map = self.session.cluster.map.current();
+        if map.writable_level() < ENDS_LEVEL {
+            return Ok(());
+        }
+
+        let step = EndsStep::NoteFilter { subscription: subscription.id, filter: map.filter_version(subscription) };
+        let command = PartitionCommand::Cleanup(CleanupStep::Ends(step));
+        self.session.execute_in(partition, &command, deadline).await.map(drop)
     }
 
     /// Returns the subscription, and creates it if needed. The broker creates it, so the caller needs no permission.
