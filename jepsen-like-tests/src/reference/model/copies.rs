@@ -75,6 +75,7 @@ impl Model {
             self.pause_senders();
         }
         self.forget_what_copies_cannot_say();
+        self.forget_ends_of_marks(method);
         let method = if method == CopyMethod::Mirror { Method::Mirror } else { Method::Backup };
         for kind in StateKind::ALL.iter().filter(|kind| kind.copied_by(method) != Copied::Yes) {
             self.leave_out(*kind);
@@ -128,6 +129,18 @@ impl Model {
                 let is_contradicted =
                     entry.state == State::Done && messages.get(place).is_some_and(|it| !it.is_handled);
                 entry.is_end_uncertain |= subscription.has_lost_ends || is_contradicted;
+            }
+        }
+    }
+
+    /// A redrive's marks are acknowledgements of a subscription, so an older backup loses their ends too. Its own copy
+    /// counts the marked letters as handled, but a present command exports them as messages that may have been skipped.
+    fn forget_ends_of_marks(&mut self, method: CopyMethod) {
+        let is_older = method == CopyMethod::OlderBackup;
+        for topic in self.topics.values_mut() {
+            topic.has_marks_without_ends |= is_older && topic.has_redrive_marks;
+            for message in topic.messages.values_mut() {
+                message.is_mark_uncertain = message.is_redriven && topic.has_marks_without_ends && !is_older;
             }
         }
     }

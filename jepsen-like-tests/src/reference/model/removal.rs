@@ -150,8 +150,9 @@ impl Model {
         topic.messages.iter().any(|(place, message)| {
             let entries = || self.subscriptions_of(name).filter_map(|it| Some((it, it.entries.get(place)?)));
             let may_be_in_earlier_record = topic.has_had_record && message.is_handled;
+            let may_be_hidden = message.is_mark_uncertain || entries().any(|(it, entry)| it.may_hide_end(entry));
             !message.is_recorded
-                && (may_be_in_earlier_record || entries().any(|(it, entry)| it.may_hide_end(entry)))
+                && (may_be_in_earlier_record || may_be_hidden)
                 && !entries().any(|(it, entry)| it.has_handled(*place, &message.content) && !it.may_hide_end(entry))
         })
     }

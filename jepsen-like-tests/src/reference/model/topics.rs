@@ -90,6 +90,7 @@ impl Model {
             removed_unhandled: 0,
             has_had_record: false,
             has_redrive_marks: false,
+            has_marks_without_ends: false,
             has_removed_as_log: false,
         };
         self.topics.insert(name, topic);
