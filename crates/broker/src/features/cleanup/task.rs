@@ -11,6 +11,7 @@ mod filtered;
 mod finished;
 mod freeing;
 mod lags;
+mod lane_offsets;
 mod leftovers;
 mod needed;
 mod queue_plan;
@@ -41,6 +42,7 @@ use self::abandoning::DeletedSearch;
 use self::confirming::Confirmation;
 use self::filtered::FilterSearch;
 use self::finished::RecentlyUnfinished;
+use self::lane_offsets::LaneOffsets;
 use self::leftovers::LeftoverSearch;
 use self::needed::DelayedSearch;
 use self::usage::LaneSearch;
@@ -77,6 +79,7 @@ struct CleanupState {
     needed: Option<DelayedSearch>,
     /// The search for all needed messages with a priority or a delay.
     lanes: Option<LaneSearch>,
+    lane_offsets: LaneOffsets,
     /// For each subscription with a filter, the search for the unread messages that the filter doesn't match.
     unwanted: BTreeMap<SubscriptionId, FilterSearch>,
     confirmation: Option<Confirmation>,

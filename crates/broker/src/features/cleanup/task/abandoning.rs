@@ -73,11 +73,12 @@ impl LedPartition<'_> {
     ) -> Result<Option<OffsetSet>, ApiError> {
         // The results of the last period are reused, unless the filter has changed since then.
         let unwanted = state.unwanted.get(&id);
+        let lane_offsets = &state.lane_offsets;
         state.deleted_search.take_if(|search| search.subscription != id);
         let search = state.deleted_search.get_or_insert_with(|| {
             let unwanted = BTreeMap::from_iter(unwanted.map(|unwanted| (id, unwanted.clone())));
             let end = self.look(PartitionMachine::stable_offset);
-            let state = CleanupState { unwanted, ..CleanupState::default() };
+            let state = CleanupState { unwanted, lane_offsets: lane_offsets.clone(), ..CleanupState::default() };
             Box::new(DeletedSearch { subscription: id, end, began: Instant::now(), state })
         });
 

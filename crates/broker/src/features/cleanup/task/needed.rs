@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use prost::Message;
 use quorate_model::meta::catalog::{Kind, Owner};
-use quorate_model::partition::OffsetFilter;
 use quorate_model::partition::subscription::{
     Lane, LanePosition, Position, Snapshot, SubscriptionSnapshot, SubscriptionState,
 };
+use quorate_model::partition::{OffsetFilter, OffsetSet};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{Offset, PartitionMachine, SubscriptionId};
 use quorate_proto::catalog::Snapshot as StoredSnapshot;
@@ -50,6 +50,8 @@ pub(super) struct Holder {
     is_filtered: bool,
     /// The unsettled messages that were handled before the subscription's creation, or that its filter doesn't match.
     pub(super) unwanted: Vec<Arc<OffsetFilter>>,
+    /// Messages that are known to have a priority or a delay. Only their own lanes show whether they are needed.
+    pub(super) in_lanes: Arc<OffsetSet>,
 }
 
 /// A search for the oldest needed message with a delay. The lanes of such messages are ordered by delivery time, so the
@@ -82,7 +84,7 @@ pub(super) struct Settled {
     pub(super) holders: Vec<Holder>,
     /// The end of the log when the holders were read.
     pub(super) end: Offset,
-    /// The filters have been evaluated for the messages before this offset.
+    /// The messages before this offset have been checked for a priority or a delay, and against the filters.
     pub(super) searched_end: Offset,
 }
 
@@ -106,6 +108,7 @@ impl Holder {
             failed: highest_attempts(retries.chain(letters)),
             is_filtered: !filter.is_empty() && state.is_some(),
             unwanted: Vec::from_iter(state.and_then(|it| it.skipped().cloned())),
+            in_lanes: Arc::default(),
         }
     }
 
@@ -168,6 +171,7 @@ impl LedPartition<'_> {
                 failed: BTreeMap::new(),
                 is_filtered: false,
                 unwanted: Vec::new(),
+                in_lanes: Arc::default(),
             }
         });
         subscriptions.chain(snapshots).collect()
@@ -204,11 +208,12 @@ impl LedPartition<'_> {
             Some((*id, filter.as_str(), self.first_needed_in_log(holder, start)))
         });
         self.search_unwanted(&mut state.unwanted, filtered.collect(), stable).await?;
-        let searched_end = state.unwanted.values().map(|it| it.unmatched.range.end).fold(stable, Offset::min);
         for holder in &mut holders {
             let search = holder.subscription.as_ref().and_then(|(id, _)| state.unwanted.get(id));
             holder.unwanted.extend(search.into_iter().flat_map(FilterSearch::results).map(Arc::new));
         }
+        let known_end = self.find_lane_offsets(&mut state.lane_offsets, &mut holders, start).await?.min(stable);
+        let searched_end = state.unwanted.values().map(|it| it.unmatched.range.end).fold(known_end, Offset::min);
 
         // Find the lowest offset that any holder needs, in any lane.
         let mut lowest = (stable, (stable < end).then_some(Blocker::Transaction));
@@ -218,7 +223,7 @@ impl LedPartition<'_> {
             }
         };
         for holder in &holders {
-            note(self.first_needed_in_log(holder, start), Some(holder));
+            note(self.first_needed_outside_lanes(holder, start..end), Some(holder));
             note(holder.failed.keys().next().copied().unwrap_or(end), Some(holder));
             for lane in lanes.iter().filter(|lane| !lane.delayed) {
                 note(self.first_needed_in(holder, *lane, start).await?.unwrap_or(end), Some(holder));
@@ -235,7 +240,7 @@ impl LedPartition<'_> {
 
     /// The first offset from `start` on that a holder needs in the lane of ordinary messages. Messages with a priority
     /// or a delay count here too, until the subscription has read past them.
-    fn first_needed_in_log(&self, holder: &Holder, start: Offset) -> Offset {
+    pub(super) fn first_needed_in_log(&self, holder: &Holder, start: Offset) -> Offset {
         let mut offset = start.max(holder.settled.start());
         loop {
             let unsettled = holder.settled.first_unsettled(Lane::LOG, LanePosition::at(offset)).offset;
@@ -244,6 +249,16 @@ impl LedPartition<'_> {
                 return offset;
             }
         }
+    }
+
+    /// Like [`LedPartition::first_needed_in_log`], but passes the messages that are known to have a priority or a
+    /// delay.
+    fn first_needed_outside_lanes(&self, holder: &Holder, log: Range<Offset>) -> Offset {
+        let first = self.first_needed_in_log(holder, log.start);
+        if first >= log.end || !holder.in_lanes.contains(first) {
+            return first;
+        }
+        holder.needed_in_log(&self.group.kept_set(first..log.end)).first().unwrap_or(log.end)
     }
 
     /// The oldest needed message of a lane that is ordered by offset.

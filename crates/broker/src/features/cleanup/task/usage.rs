@@ -73,9 +73,10 @@ impl Usage {
 impl Holder {
     /// Selects the `present` messages that the holder needs, apart from those with a priority or a delay: the unsettled
     /// messages that it doesn't skip. Adds its retries and its unsent dead letters.
-    fn needed_in_log(&self, present: &OffsetSet) -> OffsetSet {
+    pub(super) fn needed_in_log(&self, present: &OffsetSet) -> OffsetSet {
         let mut needed = present.clone();
         self.settled.settled_in_log().for_each(|offsets| needed.remove_range(&offsets));
+        needed -= &*self.in_lanes;
         self.unwanted.iter().for_each(|unwanted| unwanted.apply(&mut needed));
         self.failed.keys().for_each(|offset| needed.insert(*offset));
         needed
