@@ -213,6 +213,9 @@ pub const GROWTH_AT_TOPIC_LIMIT_LEVEL: u32 = 6;
 /// the snapshot skips them again.
 pub const SNAPSHOT_SKIPS_LEVEL: u32 = 6;
 
+/// From this feature level on, the page token of a redrive has the ends of all partitions of the dead-letter topic.
+pub const REDRIVE_ENDS_LEVEL: u32 = 6;
+
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Format {

@@ -120,7 +120,7 @@ impl Session {
         } else {
             call.one(letters, &message_id).await?
         };
-        let next_page_token = next.map(|cursor| cursor.to_string()).unwrap_or_default();
+        let next_page_token = next.map(|cursor| cursor.token(map.writable_level())).unwrap_or_default();
         Ok(v1::RedriveDeadLettersResponse { next_page_token, ..call.response })
     }
 }
@@ -129,22 +129,25 @@ impl RedriveCall<'_> {
     /// Redrives from `cursor` on. Returns where the next call continues.
     async fn all(&mut self, letters: &TopicState, mut cursor: Cursor) -> Result<Option<Cursor>, ApiError> {
         let session = self.session;
+        // Later dead letters are left for the next redrive: they may be messages that have failed again. Such a letter
+        // can go to another partition than the message's earlier one, so all ends are read before anything is redriven.
+        if cursor.ends.is_empty() {
+            cursor.ends = session.starts(letters, Start::Latest, self.deadline).await?;
+        }
+
         let first = cursor.partition;
-        for partition in Partition::all(letters)?.into_iter().skip(first as usize) {
+        let partitions = Partition::all(letters)?.into_iter().zip(cursor.ends.clone());
+        for (partition, end) in partitions.skip(first as usize) {
             let index = partition.id.index;
             if index > first && self.is_done() {
-                return Ok(Some(Cursor { partition: index, offsets: None }));
+                return Ok(Some(Cursor { partition: index, offsets: None, ends: cursor.ends }));
             }
             let (fetch, end) = match cursor.offsets.take() {
                 Some(offsets) => (session.fetch_again(&partition, offsets.start, self.deadline).await?, offsets.end),
-                None => {
-                    // Later dead letters are left for the next redrive: they may be messages that have failed again.
-                    let end = session.cluster.offset_in(&partition, Start::Latest, "page_token", self.deadline).await?;
-                    (session.fetch_from(&partition, Start::Earliest, self.deadline).await?, end)
-                }
+                None => (session.fetch_from(&partition, Start::Earliest, self.deadline).await?, end),
             };
             if let Some(offsets) = self.range(&partition, fetch, end).await? {
-                return Ok(Some(Cursor { partition: index, offsets: Some(offsets) }));
+                return Ok(Some(Cursor { partition: index, offsets: Some(offsets), ends: cursor.ends }));
             }
         }
         Ok(None)
@@ -165,7 +168,7 @@ impl RedriveCall<'_> {
         if !self.has_seen_letter {
             return Err(missing());
         }
-        Ok(rest.map(|offsets| Cursor { partition: id.partition, offsets: Some(offsets) }))
+        Ok(rest.map(|offsets| Cursor { partition: id.partition, offsets: Some(offsets), ends: Vec::new() }))
     }
 
     fn is_done(&self) -> bool {

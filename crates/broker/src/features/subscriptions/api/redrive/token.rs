@@ -1,9 +1,10 @@
-//! The page token of a redrive.
+//! The page token of a redrive: `redrive:PARTITION[:NEXT:END][/END,END,…]`.
 
-use std::fmt;
 use std::ops::Range;
 
 use quorate_model::Offset;
+use quorate_model::level::REDRIVE_ENDS_LEVEL;
+use quorate_model::limits::PARTITIONS_MAX;
 
 use crate::log::convert::paging::invalid_token;
 use crate::platform::error::ApiError;
@@ -17,6 +18,8 @@ pub(super) struct Cursor {
     pub(super) partition: u32,
     /// The offsets that remain; `None`: the partition wasn't begun.
     pub(super) offsets: Option<Range<Offset>>,
+    /// The end of each partition when the redrive began, by index; empty: not known.
+    pub(super) ends: Vec<Offset>,
 }
 
 impl Cursor {
@@ -24,21 +27,83 @@ impl Cursor {
         if token.is_empty() {
             return Ok(Self::default());
         }
-        let offset = |text: &str| text.parse().ok().map(Offset::new);
-        let cursor = |parts: &str| match parts.splitn(4, ':').collect::<Vec<_>>()[..] {
-            [partition] => Some(Self { partition: partition.parse().ok()?, offsets: None }),
-            [partition, next, end] => {
-                Some(Self { partition: partition.parse().ok()?, offsets: Some(offset(next)?..offset(end)?) })
-            }
-            _ => None,
+        token.strip_prefix(PREFIX).and_then(Self::from_text).ok_or_else(|| invalid_token(token))
+    }
+
+    /// Parses what follows the prefix.
+    fn from_text(text: &str) -> Option<Self> {
+        let (place, ends) = match text.split_once('/') {
+            Some((place, ends)) => (place, parse_ends(ends)?),
+            None => (text, Vec::new()),
         };
-        token.strip_prefix(PREFIX).and_then(cursor).ok_or_else(|| invalid_token(token))
+        let (partition, offsets) = match place.splitn(4, ':').collect::<Vec<_>>()[..] {
+            [partition] => (partition, None),
+            [partition, next, end] => (partition, Some(parse_offset(next)?..parse_offset(end)?)),
+            _ => return None,
+        };
+        Some(Self { partition: partition.parse().ok()?, offsets, ends })
+    }
+
+    /// The token for a cluster of this feature level. The next call may reach any node, so the token has the ends only
+    /// if all nodes can read them.
+    pub(super) fn token(&self, level: u32) -> String {
+        let partition = self.partition;
+        let place = match &self.offsets {
+            Some(offsets) => format!("{PREFIX}{partition}:{}:{}", offsets.start, offsets.end),
+            None => format!("{PREFIX}{partition}"),
+        };
+        if self.ends.is_empty() || level < REDRIVE_ENDS_LEVEL {
+            return place;
+        }
+
+        let ends: Vec<String> = self.ends.iter().map(Offset::to_string).collect();
+        format!("{place}/{}", ends.join(","))
     }
 }
 
-impl fmt::Display for Cursor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}{}", self.partition)?;
-        self.offsets.as_ref().map_or(Ok(()), |offsets| write!(f, ":{}:{}", offsets.start, offsets.end))
+fn parse_offset(text: &str) -> Option<Offset> {
+    text.parse().ok().map(Offset::new)
+}
+
+/// Refuses more ends than a topic can have partitions: the surplus stays in the last item, which is then no number.
+fn parse_ends(text: &str) -> Option<Vec<Offset>> {
+    text.splitn(PARTITIONS_MAX as usize, ',').map(parse_offset).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Cursor, Offset, PARTITIONS_MAX, REDRIVE_ENDS_LEVEL};
+
+    fn cursor_with_ends(ends: &[u64]) -> Cursor {
+        let ends = ends.iter().copied().map(Offset::new).collect();
+        Cursor { partition: 1, offsets: Some(Offset::new(2)..Offset::new(5)), ends }
+    }
+
+    #[test]
+    fn a_token_carries_the_ends_of_all_partitions_to_the_next_call() {
+        let begun = cursor_with_ends(&[3, 5, 0]);
+        let not_begun = Cursor { offsets: None, ..cursor_with_ends(&[3, 5, 0]) };
+        for (cursor, token) in [(begun, "redrive:1:2:5/3,5,0"), (not_begun, "redrive:1/3,5,0")] {
+            assert_eq!(cursor.token(REDRIVE_ENDS_LEVEL), token);
+            assert_eq!(Cursor::parse(token).ok(), Some(cursor));
+        }
+    }
+
+    #[test]
+    fn a_token_keeps_its_earlier_form_until_all_nodes_are_upgraded() {
+        assert_eq!(cursor_with_ends(&[3, 5, 0]).token(REDRIVE_ENDS_LEVEL - 1), "redrive:1:2:5");
+        assert_eq!(Cursor::parse("redrive:1:2:5").ok(), Some(cursor_with_ends(&[])));
+        assert_eq!(Cursor::parse("redrive:1").ok(), Some(Cursor { partition: 1, ..Cursor::default() }));
+    }
+
+    #[test]
+    fn a_token_with_malformed_or_too_many_ends_is_refused() {
+        let token_with = |count: usize| format!("redrive:0/{}", vec!["7"; count].join(","));
+        assert!(Cursor::parse(&token_with(PARTITIONS_MAX as usize)).is_ok());
+
+        let too_many = token_with(PARTITIONS_MAX as usize + 1);
+        for token in [too_many.as_str(), "redrive:0/", "redrive:0/1,x", "redrive:/1", "redrive:0:1/1"] {
+            assert!(Cursor::parse(token).is_err(), "{token}");
+        }
     }
 }
