@@ -435,7 +435,7 @@ impl Run {
     }
 
     /// Notes the totals, and returns whether a message has failed or expired since the last call. After a seek, a
-    /// message can end again without a change of its state, so only the totals show that.
+    /// message can end or be skipped again without a change of its state, so only the totals show that.
     fn note_totals(&mut self) -> bool {
         let earlier = std::mem::take(&mut self.totals);
         let mut has_new_ends = false;
@@ -443,6 +443,9 @@ impl Run {
             let old = earlier.get(name).copied().unwrap_or_default();
             let new = subscription.totals;
             has_new_ends |= new.failed > old.failed || new.expired > old.expired;
+            if new.unmatched > old.unmatched {
+                self.skips_committed_at = Instant::now() + NOTICE_TIME;
+            }
             if subscription.runs_by_itself() && new != old {
                 self.busy_subscriptions.insert(*name);
             }
@@ -459,9 +462,6 @@ impl Run {
             self.events.note_transition(transition);
             if self.model.subscriptions.get(&transition.subscription).is_some_and(|it| it.runs_by_itself()) {
                 self.busy_subscriptions.insert(transition.subscription);
-            }
-            if transition.to == "skipped by its filter" {
-                self.skips_committed_at = Instant::now() + NOTICE_TIME;
             }
             ends_in_background |= matches!(transition.to, "skipped after a failure" | "expired");
         }

@@ -109,6 +109,7 @@ impl Subscription {
     /// Ends a message without handling it.
     pub(super) fn skip(&mut self, place: Place, reason: Skip) {
         self.entries.insert(place, Entry::new(State::Skipped(reason)));
+        self.totals.unmatched += u64::from(reason == Skip::Filter);
         self.totals.failed += u64::from(reason == Skip::Failed);
     }
 

@@ -317,6 +317,8 @@ pub(crate) struct Totals {
     /// The failed attempts that didn't make a dead letter.
     pub(crate) redelivered: u64,
     pub(crate) dead_lettered: u64,
+    /// The skips of messages that the filter didn't match. The broker shows no such total.
+    pub(crate) unmatched: u64,
     /// The messages that were skipped because the filter or the route failed.
     pub(crate) failed: u64,
     /// The part of `failed` that retention may have removed unread. The broker counts each as failed or as lost.
