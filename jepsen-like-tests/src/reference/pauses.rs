@@ -71,6 +71,8 @@ impl Run {
             }
             // A letter whose partition has room arrives in this time, and the others go on waiting.
             _ if self.model.races_with_letter(step) => sleep(NOTICE_TIME).await,
+            // A removal that is due happens in this time, so the model knows which jobs are left for the route.
+            _ if self.model.routes_removable_job(step) => sleep(NOTICE_TIME).await,
             // Beside an older subscription, a new one gets the jobs that are reported at that moment.
             Step::CreateSubscription { topic, options, change, .. }
                 if is_queue

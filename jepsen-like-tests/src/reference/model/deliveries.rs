@@ -5,7 +5,7 @@ use super::{
     refuse_if, unspecified_if,
 };
 use crate::reference::mismatch::Mismatch;
-use crate::reference::operations::{Consumer, Filter, Kind, Name};
+use crate::reference::operations::{Consumer, Filter, Kind, Name, Step, TopicName};
 
 /// A message that a consumer has received. A protocol that doesn't show a field leaves it `None`.
 #[derive(Clone, Debug)]
@@ -395,6 +395,23 @@ impl Model {
                 self.route_due_messages(name);
             }
         }
+    }
+
+    /// Whether a step gives a running route a job that its queue may already remove, as a seek back does.
+    ///
+    /// The route ends that job at once, so the queue can remove it just before the step or just after it. The queue's
+    /// log is the same in both orders, but only in the second one does the route copy and count the job.
+    pub(crate) fn routes_removable_job(&self, step: Step) -> bool {
+        let is_queue = |name: &TopicName| self.topics.get(name).is_some_and(|topic| topic.settings.is_queue);
+        let Some(queue) = step.topic(self).filter(is_queue) else { return false };
+        let removable = self.removable(queue);
+        let mut after = self.clone();
+        if removable.is_empty() || after.apply_rule(step).is_err() {
+            return false;
+        }
+
+        let mut routes = after.subscriptions_of(queue).filter(|it| it.route.is_some());
+        routes.any(|route| after.due(route).any(|(place, _, it)| removable.contains(&place) && route.owes(place, it)))
     }
 
     /// A route publishes each due message once. It fails for a message if an expression fails, or if the destination
