@@ -189,7 +189,8 @@ impl Run {
 
     /// Applies one step, and returns the model's outcome.
     pub(super) async fn step(&mut self, step: Step) -> Result<Outcome, Mismatch> {
-        if self.overtakes_letters(step) {
+        // A step that frees a waiting letter must not race with retention for its message, so retention goes first.
+        if self.overtakes_letters(step) && !self.model.may_lose_letter() {
             self.pass_time().await;
         } else {
             self.catch_up().await?;

@@ -99,6 +99,21 @@ impl Model {
         }
     }
 
+    /// Whether retention may be about to remove the message of an unsent dead letter, which loses that letter.
+    ///
+    /// The model may not have seen the latest messages yet. So any message that is on its way may lead to an append
+    /// which exceeds a limit on messages. A subscription's own letters can't, because the broker refuses loops.
+    pub(crate) fn may_lose_letter(&self) -> bool {
+        let senders = Vec::from_iter(self.subscriptions.values().filter(|it| !it.unsent_letters.is_empty()));
+        let may_append = senders.len() > 1 || self.topics.values().any(|topic| !topic.incoming.is_empty());
+        senders.iter().any(|sender| {
+            let Some(topic) = self.topics.get(&sender.topic).filter(|it| !it.settings.is_queue) else { return false };
+            let removable = self.removable(sender.topic);
+            let may_exceed_limit = may_append && topic.settings.max_messages.is_some();
+            may_exceed_limit || sender.unsent_letters.iter().any(|letter| removable.contains(&letter.place))
+        })
+    }
+
     pub(crate) fn is_owed(&self, name: TopicName, place: Place, message: &Message) -> bool {
         self.subscriptions_of(name).any(|subscription| subscription.owes(place, &message.content))
     }
