@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Compaction, Message, Retention, SubscriptionSpec, TopicSpec};
+use quorate_client::{Compaction, Message, Retention, SubscriptionSpec, TopicSpec, TopicUpdate};
 use tokio::time::{Instant, sleep};
 
 use crate::scenario::{SECOND, Scenario, simulate};
@@ -65,6 +65,29 @@ fn a_stopped_subscription_loses_only_the_values_that_have_reached_the_maximum_la
         scenario.client.subscriptions().create(SubscriptionSpec::named("idle", "t")).await.unwrap();
         let took = scenario.time_to_removal(false).await;
         assert!((MAX_LAG - SECOND..MAX_LAG + REWRITE).contains(&took), "{took:?}");
+    });
+}
+
+#[test]
+fn a_removed_message_with_a_delay_counts_as_lost_unless_it_was_acknowledged() {
+    simulate(10, |scenario| async move {
+        let client = &scenario.client;
+        client.topics().create(TopicSpec::named("t")).await.unwrap();
+        client.subscriptions().create(SubscriptionSpec::named("s", "t")).await.unwrap();
+        let delayed = |delay| Message::new("value").ordering_key("ann").deliver_after(delay);
+        scenario.publish("t", vec![delayed(SECOND), delayed(3_600 * SECOND)]).await;
+        scenario.put("ann", 1).await;
+        assert_eq!(scenario.consume("s", 2).await, [0, 2]);
+
+        // A compacted topic refuses delays, but it keeps the messages from before its compaction was turned on.
+        let mut compaction = Compaction::default();
+        compaction.max_lag = Some(MAX_LAG);
+        client.topics().with_compaction(Some(compaction)).update("t", TopicUpdate::default()).await.unwrap();
+        scenario.compact("t").await;
+
+        assert_eq!(scenario.offsets("t").await, [2]);
+        let details = client.subscriptions().describe("s").await.unwrap();
+        assert_eq!(details.subscription.numbers().lost_total, 1);
     });
 }
 

@@ -37,7 +37,7 @@ pub struct LaneRow {
 impl LaneRow {
     /// The rows of a batch in the log entry `index`. Its delayed messages are due after `released_ms`. Messages that
     /// are delivered in log order get none.
-    pub(super) fn of(index: u64, base: Offset, records: &[Record], released_ms: u64) -> Vec<Self> {
+    pub fn of(index: u64, base: Offset, records: &[Record], released_ms: u64) -> Vec<Self> {
         let row = |((offset, number), record): (_, &Record)| {
             let lane = Lane::of(record)?;
             let due_ms = if lane.delayed { record.options.deliver_at_ms.max(released_ms.saturating_add(1)) } else { 0 };

@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use quorate_model::batch::CompactionKey;
+use quorate_model::partition::LaneRow;
 use quorate_model::partition::block::CopiedBatch;
 use quorate_model::partition::rewrite::Tombstones;
 use quorate_model::partition::streams::StreamKey;
@@ -47,6 +48,8 @@ struct Pass<'a> {
     /// If the compaction may remove unsettled messages: each subscription's position, and the number of removed
     /// messages that it still needed.
     subscriptions: Vec<(Snapshot, Lost)>,
+    /// The last `released_ms` that was looked up for a batch. The next lookup starts from it.
+    released_ms: u64,
 }
 
 /// Why a pass has ended early.
@@ -103,7 +106,8 @@ impl Attempt<'_> {
             ids.filter_map(state).collect()
         });
         let copies = Copies { next: Offset::ZERO, batches: VecDeque::new(), versions: BTreeSet::new() };
-        Pass { attempt: self, copies, is_first, tombstones: Tombstones::default(), last: None, subscriptions }
+        let tombstones = Tombstones::default();
+        Pass { attempt: self, copies, is_first, tombstones, last: None, subscriptions, released_ms: 0 }
     }
 }
 
@@ -116,12 +120,13 @@ impl Pass<'_> {
 
         while let Some(old) = scan.next().await? {
             match old {
-                OldPart::Batch(old, _) => {
+                OldPart::Batch(old, has_times) => {
                     let copies = self.copies_before(old.base_offset, old.offsets().end).await?;
                     if self.is_first {
                         self.compare(&old, &copies).await?;
                     }
-                    self.account(&old, &copies, key_range.as_mut())?;
+                    let in_lanes = self.lane_positions(&old, has_times).await?;
+                    self.account(&old, &copies, &in_lanes, key_range.as_mut())?;
                 }
                 OldPart::Version(stream, offset) => {
                     let copies = self.copies_before(offset, offset.next()).await?;
@@ -232,12 +237,34 @@ impl Pass<'_> {
         }
     }
 
+    /// The positions at which subscriptions settle the batch's messages that have a priority or a delay, in the order
+    /// of offsets. Empty if the pass counts no lost messages. Unless the batch `has_times`, its `released_ms` is looked
+    /// up.
+    async fn lane_positions(&mut self, old: &CopiedBatch, has_times: bool) -> Result<Vec<Position>, ApiError> {
+        if self.subscriptions.is_empty() || !old.batch.header().flags.lanes {
+            return Ok(Vec::new());
+        }
+        let led = self.attempt.led;
+        if !has_times {
+            let found = led.group.released_before(old.base_offset, &old.batch, self.released_ms).await;
+            let found = found.map_err(|error| ApiError::from_read(error, &led.label()))?;
+            self.released_ms = found.unwrap_or(self.released_ms);
+        }
+
+        let released_ms = if has_times { old.released_ms } else { self.released_ms };
+        let records = old.batch.records().map_err(|error| corrupt(old.base_offset, &error.to_string()))?;
+        // The index of the log entry has no effect on a position.
+        let rows = LaneRow::of(0, old.base_offset, &records, released_ms);
+        Ok(rows.iter().map(|row| Position { lane: row.lane, place: row.candidate.place }).collect())
+    }
+
     /// Checks that each readable record of an old batch is copied. In a compaction, a record with a key may be missing:
     /// `key_range` then notes that a later record of that key must follow.
     fn account(
         &mut self,
         old: &CopiedBatch,
         copies: &[CopiedBatch],
+        in_lanes: &[Position],
         key_range: Option<&mut KeyHashRange>,
     ) -> Result<(), PassError> {
         let is_copied = |offset: Offset| {
@@ -262,9 +289,6 @@ impl Pass<'_> {
                 .map_or(Ok(()), missing);
         };
 
-        let has_lanes = !self.subscriptions.is_empty() && old.batch.header().flags.lanes;
-        let records = if has_lanes { old.batch.records().unwrap_or_default() } else { Vec::new() };
-        let lanes: Vec<_> = (old.base_offset.get()..).zip(records.iter().map(Lane::of)).collect();
         for (offset, CompactionKey { key, is_tombstone }) in self.attempt.readable_keys(old)? {
             let is_copied = is_copied(offset);
             self.last = Some((offset, is_copied));
@@ -286,9 +310,9 @@ impl Pass<'_> {
             }
 
             // Count a removed record as lost for each subscription that hasn't settled it.
-            let lane = lanes.binary_search_by_key(&offset.get(), |(at, _)| *at).ok().and_then(|at| lanes[at].1);
+            let found = in_lanes.binary_search_by_key(&offset, |it| it.place.offset);
             let position =
-                Position { lane: lane.filter(|it| !it.delayed).unwrap_or(Lane::LOG), place: LanePosition::at(offset) };
+                found.map_or(Position { lane: Lane::LOG, place: LanePosition::at(offset) }, |at| in_lanes[at]);
             for (settled, lost) in self.subscriptions.iter_mut().filter(|_| !is_copied) {
                 lost.messages += u64::from(!settled.is_settled(position));
             }
