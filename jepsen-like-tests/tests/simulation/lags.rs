@@ -69,6 +69,20 @@ fn a_stopped_subscription_loses_only_the_values_that_have_reached_the_maximum_la
 }
 
 #[test]
+fn a_subscription_that_never_had_a_worker_counts_a_compacted_message_as_lost() {
+    simulate(10, |scenario| async move {
+        scenario.compacted(None, Some(MAX_LAG), None).await;
+        scenario.client.subscriptions().create(SubscriptionSpec::named("s", "t")).await.unwrap();
+        scenario.put("ann", 2).await;
+        scenario.compact("t").await;
+
+        assert_eq!(scenario.offsets("t").await, [1]);
+        let details = scenario.client.subscriptions().describe("s").await.unwrap();
+        assert_eq!(details.subscription.numbers().lost_total, 1);
+    });
+}
+
+#[test]
 fn a_removed_message_with_a_delay_counts_as_lost_unless_it_was_acknowledged() {
     simulate(10, |scenario| async move {
         let client = &scenario.client;

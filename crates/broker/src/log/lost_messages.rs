@@ -56,9 +56,17 @@ impl LedPartition<'_> {
     /// subscription that began only after the trim would count every offset from its start to the log start as a lost
     /// message.
     pub(crate) async fn begin_subscriptions_before_trim(&self, to: Offset) -> Result<(), ApiError> {
+        if !self.look(|machine| lacks_messages(self.group, machine, to)) {
+            return Ok(());
+        }
+        self.begin_subscriptions_before(to).await
+    }
+
+    /// Begins the subscriptions that start before `to` and have no state in the partition yet. Only a subscription with
+    /// a state can count lost messages.
+    pub(crate) async fn begin_subscriptions_before(&self, to: Offset) -> Result<(), ApiError> {
         let map = self.cluster.map.current();
-        let is_needed = self.look(|machine| !machine.is_importing() && lacks_messages(self.group, machine, to));
-        if !is_needed || map.is_importing(self.id.topic) {
+        if self.look(PartitionMachine::is_importing) || map.is_importing(self.id.topic) {
             return Ok(());
         }
 

@@ -70,6 +70,10 @@ impl Attempt<'_> {
     /// Compares the copies with the old log, in one pass for each range of the keys. `key_range` is `None` unless the
     /// rewrite compacts.
     pub(super) async fn verify(&self, mut key_range: Option<KeyHashRange>) -> Result<Verdict, ApiError> {
+        if self.counts_lost() {
+            self.led.begin_subscriptions_before(self.rewrite.end).await?;
+        }
+
         let mut verdict = None;
         loop {
             let mut pass = self.pass(verdict.is_none());
@@ -95,8 +99,13 @@ impl Attempt<'_> {
         }
     }
 
+    /// Whether the rewrite may remove messages that subscriptions still need.
+    fn counts_lost(&self) -> bool {
+        self.rewrite.purpose.compacts && self.led.may_lose(&self.rewrite)
+    }
+
     fn pass(&self, is_first: bool) -> Pass<'_> {
-        let counts_lost = is_first && self.rewrite.purpose.compacts && self.led.may_lose(&self.rewrite);
+        let counts_lost = is_first && self.counts_lost();
         let subscriptions = self.led.look(|machine| {
             let ids = machine.subscriptions().ids().filter(|_| counts_lost);
             let state = |subscription| {
