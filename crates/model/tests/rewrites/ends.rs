@@ -79,6 +79,7 @@ fn messages_acknowledged_before_the_record_of_ends_began_still_show_as_acknowled
     assert_eq!(fates(&log), [Fate::Ended(End::Acknowledged), Fate::Ended(End::Dead), Fate::Open(None)]);
     let error = log.0.subscriptions().get(ARCHIVE).unwrap().error_of_dead(Offset::new(1));
     assert_eq!(error, Some((1, "secret".to_owned())));
+    assert_eq!(log.0.dead_messages(), set(1..2));
 
     assert_eq!(log.0.subscriptions().messages_with_errors(), set(1..2));
     log.apply(&step(EndsStep::DropErrors(set(1..2))));

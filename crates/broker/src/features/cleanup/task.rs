@@ -89,8 +89,9 @@ struct CleanupState {
     /// The subscription in which redrives mark the dead letters that they have sent again. It is no consumer, so its
     /// deletion abandons no job.
     redrive_marks: Option<SubscriptionId>,
-    /// Whether the leader has made sure that no announcement is older than the topic's change into a queue.
-    has_renewed_announcements: bool,
+    /// The latest time at which the topic may have become a queue. It is set once the leader has made sure that no
+    /// announcement is older.
+    queue_since_ms: Option<u64>,
     /// When the leader last began a rewrite that frees a queue.
     freed: Option<Instant>,
     /// The bytes of unneeded messages that stayed in the last period, because the topic allows no rewrite.
@@ -167,7 +168,7 @@ impl Cleaner {
             if led.map.cleanup(led.id.topic).is_queue {
                 led.renew_announcements(&mut state).await?;
             } else {
-                state.has_renewed_announcements = false;
+                state.queue_since_ms = None;
                 led.review_dead_letters(&mut state).await?;
             }
             let of_queue = led.free_settled(&mut state).await?;

@@ -170,7 +170,7 @@ impl LedPartition<'_> {
     /// The map has only the time of the topic's last update. So a leader does this once, when it first finds the topic
     /// to be a queue, for all announcements before that update.
     pub(super) async fn renew_announcements(&self, state: &mut CleanupState) -> Result<(), ApiError> {
-        if state.has_renewed_announcements {
+        if state.queue_since_ms.is_some() {
             return Ok(());
         }
 
@@ -181,7 +181,7 @@ impl LedPartition<'_> {
             let time_ms = self.cluster.env.wall_clock_ms();
             self.propose_jobs(JobsStep::Announce { time_ms, added: earlier.clone(), withdrawn: earlier }).await?;
         }
-        state.has_renewed_announcements = true;
+        state.queue_since_ms = Some(updated_ms);
         Ok(())
     }
 
@@ -239,9 +239,20 @@ impl LedPartition<'_> {
             Some(kept_ms) => self.still_reported(unhandled, usage, kept_ms),
         };
 
-        let mut failed = handled.failed.selected(|time_ms| time_ms > old_ms);
+        let mut failed = self.failed_after(state, &handled, old_ms);
         failed &= &unneeded;
         Ok(KeptJobs { unhandled, failed, finished, counted })
+    }
+
+    /// The dead-lettered jobs that may have failed after `old_ms`. The record has no times for the failures before it
+    /// began, so those jobs count as having failed when the topic became a queue.
+    fn failed_after(&self, state: &CleanupState, handled: &Handled, old_ms: u64) -> OffsetSet {
+        let mut failed = handled.failed.selected(|time_ms| time_ms > old_ms);
+        if state.queue_since_ms.is_some_and(|since_ms| since_ms > old_ms) {
+            let with_time = handled.failed.selected(|_| true);
+            failed |= &self.look(PartitionMachine::dead_messages).without(&with_time);
+        }
+        failed
     }
 
     /// Selects the unhandled jobs that stay, which are those announced less than `kept_ms` ago. If they exceed
