@@ -103,6 +103,7 @@ impl Subscription {
         if let Some(message) = topic.messages.get_mut(&place) {
             message.first_failed_ms.get_or_insert(now_ms);
             message.failed_ms = self.first_used_ms;
+            message.has_failed_in_queue = topic.settings.is_queue;
         }
     }
 

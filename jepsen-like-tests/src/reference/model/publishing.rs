@@ -278,6 +278,7 @@ impl Model {
             is_mark_uncertain: false,
             first_failed_ms: None,
             failed_ms: None,
+            has_failed_in_queue: false,
             last_removable_ms: None,
             reported_ms: None,
             ended_report: None,

@@ -367,13 +367,21 @@ impl Model {
             Some(if message.is_handled { "abandoned" } else { "unhandled" })
         } else if !is_old(message.appended_ms) {
             Some("within its retention")
-        } else if message.failed_ms.is_some_and(|failed_ms| !is_old(failed_ms)) {
+        } else if self.known_failure_ms(name, place, message).is_some_and(|failed_ms| !is_old(failed_ms)) {
             Some("kept for a redrive")
         } else if has_just_ended {
             Some("just finished")
         } else {
             None
         }
+    }
+
+    /// The time from which a queue must keep a failed job for a redrive. A failure before the topic became a queue
+    /// counts only while a subscription shows the message as dead, which ends with a seek, a redrive or a deletion.
+    fn known_failure_ms(&self, name: TopicName, place: Place, message: &Message) -> Option<u64> {
+        let mut entries = self.subscriptions_of(name).filter_map(|it| it.entries.get(&place));
+        let is_dead = entries.any(|entry| entry.state == State::Dead && !entry.is_end_uncertain);
+        message.failed_ms.filter(|_| message.has_failed_in_queue || is_dead)
     }
 
     /// A subscription that has had a consumer may read ahead by itself. If its filter fails for a message, the removal

@@ -124,6 +124,8 @@ pub(crate) struct Message {
     pub(crate) first_failed_ms: Option<u64>,
     /// The earliest time at which the message may last have become dead in a subscription.
     pub(crate) failed_ms: Option<u64>,
+    /// The topic was a queue when the message last became dead, so it has recorded the time of that failure.
+    pub(crate) has_failed_in_queue: bool,
     /// When a change last ended the permission to remove the message, as long as a removal may still be under way.
     pub(crate) last_removable_ms: Option<u64>,
     /// The earliest time since which a queue may have reported the message as a job that no subscription takes.
