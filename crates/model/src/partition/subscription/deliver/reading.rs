@@ -72,16 +72,24 @@ impl Dispatcher {
         self.intervals() >= self.bounds.intervals
     }
 
-    /// Whether a ready message or a retry could overtake the unread messages of a higher priority lane. The lowest lane
-    /// with a ready message or a retry is compared, because a single call of [`Dispatcher::take`] may deliver all of
-    /// them.
+    /// Whether a ready message or a retry could overtake the messages of a higher priority lane that wait for a read.
+    /// The lowest lane with a ready message or a retry is compared, because a single call of [`Dispatcher::take`] may
+    /// deliver all of them.
     pub fn wants_higher(&self) -> bool {
         let lowest_retry = self.retries.keys().next().map(|position| position.lane);
         let lowest = self.ready.lowest_lane().into_iter().chain(lowest_retry).min();
         match (self.next_lane_read(), lowest) {
-            (Some(NextRead::Lane { from, .. }), Some(lowest)) => from.lane > lowest,
+            (Some(NextRead::Lane { from, .. }), Some(lowest)) => from.lane > lowest || self.may_unblock_higher(from),
             _ => false,
         }
+    }
+
+    /// Whether reading a priority lane from this position may unblock an ordering key in a higher lane. A retry from an
+    /// earlier leader blocks its key in all lanes, even when it is due, until its own lane has been read up to it.
+    fn may_unblock_higher(&self, from: Position) -> bool {
+        let has_higher_lane = self.ends.keys().next_back().is_some_and(|highest| *highest > from.lane);
+        let mut unread_retries = self.retries.range(from..=Position { place: LanePosition::LAST, ..from });
+        self.rules.ordered && has_higher_lane && unread_retries.any(|(_, retry)| retry.key.is_some())
     }
 
     /// Accepts the result of reading the range `read` of a priority lane. `candidates` are the matching messages, in

@@ -116,6 +116,37 @@ fn an_expired_delivery_is_not_counted_as_acknowledged_and_frees_its_key() {
     assert_eq!(next, [place(1)]);
 }
 
+#[test]
+fn a_new_leader_reads_up_to_a_retry_whose_key_blocks_a_higher_priority_before_it_delivers() {
+    let place = |at| LanePosition::at(Offset::new(at));
+    let candidate = |at, key| Candidate { place: place(at), meta: MessageMeta::default(), key };
+    let key = KeyHash::of(b"k");
+    let failed = [candidate(0, None), candidate(1, key)];
+    let mut state = SubscriptionState::new(Offset::ZERO);
+    for Candidate { place, key, .. } in failed {
+        let error = String::new();
+        let retry = Retry { attempts: 1, due_ms: 0, first_delivered_ms: 0, bytes: 0, expires_ms: 0, key, error };
+        state.retries.insert(Position { lane: Lane::LOG, place }, retry);
+    }
+
+    let rules =
+        DeliverySettings { ack_deadline_ms: 1_000, retry: RetryPolicy::Immediate, ordered: true, max_attempts: None };
+    let mut dispatcher = Dispatcher::new(SubscriptionId::new(1), rules, DispatchLimits::among(1), &state, LeaseId(1));
+    dispatcher.join(SessionId(1));
+    dispatcher.set_end(Lane::LOG, place(3));
+    assert!(!dispatcher.wants_higher(), "without priorities, no delivery waits for a read");
+
+    let urgent = Lane { priority: 7, delayed: false };
+    dispatcher.set_end(urgent, place(3));
+    dispatcher.offer(urgent, LanePosition::FIRST..place(3), &[candidate(2, key)]);
+    assert!(dispatcher.wants_higher());
+
+    dispatcher.offer(Lane::LOG, place(0)..place(2), &failed);
+    assert!(!dispatcher.wants_higher());
+    let delivered = dispatcher.take(1, &mut UnlimitedCredit, |_| false);
+    assert_eq!(delivered[0].position, Position { lane: urgent, place: place(2) });
+}
+
 /// A subscription whose subscribers have unlimited credit.
 struct Queue {
     dispatcher: Dispatcher,
