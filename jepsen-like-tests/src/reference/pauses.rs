@@ -29,6 +29,10 @@ fn has_handled_message(model: &Model, topic: TopicName) -> bool {
     model.topics.get(&topic).is_some_and(|topic| topic.messages.values().any(|message| message.is_handled))
 }
 
+fn has_fresh_redrive(model: &Model, topic: TopicName) -> bool {
+    model.subscriptions_of(topic).any(|it| it.entries.keys().any(|place| it.has_fresh_redrive(*place)))
+}
+
 /// Whether a step makes a handled job of a queue unhandled. `before` and `after` are the model's states around it.
 fn reopens_handled_job(step: Step, before: &Model, after: &Model) -> bool {
     let topics = step.topic(before).and_then(|name| before.topics.get(&name).zip(after.topics.get(&name)));
@@ -50,7 +54,8 @@ pub(super) fn changes_handled_messages(step: Step, before: &Model, after: &Model
         _ => after.topics.keys().copied().any(|topic| {
             let loses_record = matches!(step, Step::Copy { method: CopyMethod::OlderBackup, .. });
             let had_record = before.records_handled(topic) && !loses_record;
-            after.records_handled(topic) && !had_record && has_handled_message(after, topic)
+            let needs_search = has_handled_message(after, topic) || has_fresh_redrive(after, topic);
+            after.records_handled(topic) && !had_record && needs_search
         }),
     }
 }

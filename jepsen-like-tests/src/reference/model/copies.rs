@@ -146,10 +146,15 @@ impl Model {
     }
 
     /// The messages of a topic that count as handled in a copy without records: a subscription has settled them, and
-    /// its filter matches them. An older command can't tell whether such a message was skipped.
+    /// its filter matches them. An older command can't tell whether such a message was skipped. A message that
+    /// has just been redriven is unhandled, as in every new record.
     fn handled_by_positions(&self, name: TopicName) -> Result<Vec<Place>, Rejection> {
         let mut handled = Vec::new();
         for (place, message) in &self.topics[&name].messages {
+            if self.subscriptions_of(name).any(|it| it.has_fresh_redrive(*place)) {
+                continue;
+            }
+
             let content = &message.content;
             let matching = || self.subscriptions_of(name).filter(|it| it.filter.evaluate(content) == Some(true));
             let is_certain = |it: &Subscription| it.entries.get(place).is_some_and(|entry| !entry.is_end_uncertain);

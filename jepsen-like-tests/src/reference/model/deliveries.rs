@@ -65,6 +65,11 @@ impl Subscription {
             && !self.owes(place, content)
     }
 
+    /// Whether a message has neither ended nor failed since a redrive, or the removal of a policy, has reopened it.
+    pub(crate) fn has_fresh_redrive(&self, place: Place) -> bool {
+        self.entries.get(&place).is_some_and(|it| it.is_redriven && !it.is_settled() && it.failed_attempts == 0)
+    }
+
     /// The failed attempts of a message while it is unsettled, and those of its unsent dead letters, which outlast a
     /// seek.
     pub(crate) fn failed_attempts_at(&self, place: Place) -> impl Iterator<Item = u32> {

@@ -144,7 +144,8 @@ impl Model {
         is_queue(name) || senders.any(|sender| is_queue(sender.topic))
     }
 
-    /// A new record assumes nothing: an older message is handled only if an existing subscription has handled it.
+    /// A new record assumes nothing: an older message is handled only if an existing subscription has handled it. A
+    /// redrive undoes that, as long as the message has neither ended nor failed since.
     fn record_handled(&mut self, name: TopicName) {
         if !self.records_handled(name) {
             return;
@@ -153,22 +154,31 @@ impl Model {
         topic.has_had_record = true;
         for (place, message) in topic.messages.iter_mut().filter(|(_, message)| !message.is_recorded) {
             let has_handled = |it: &Subscription| it.topic == name && it.has_handled(*place, &message.content);
-            message.is_handled = message.is_redriven || self.subscriptions.values().any(has_handled);
+            let is_reopened = self.subscriptions.values().any(|it| it.topic == name && it.has_fresh_redrive(*place));
+            message.is_handled = !is_reopened && (message.is_redriven || self.subscriptions.values().any(has_handled));
             message.is_recorded = true;
         }
     }
 
     /// Whether a topic has a message for which a new record would depend on an end that the broker may have lost. An
-    /// earlier record lasts as long as its messages, so it may also know the ends of a deleted subscription.
+    /// earlier record lasts as long as its messages, so it may also know the ends of a deleted subscription, and
+    /// whether a redrive came before or after the end in another subscription.
     pub(super) fn has_doubtful_end(&self, name: TopicName) -> bool {
         let Some(topic) = self.topics.get(&name) else { return false };
-        topic.messages.iter().any(|(place, message)| {
+        topic.messages.iter().filter(|(_, message)| !message.is_recorded).any(|(place, message)| {
             let entries = || self.subscriptions_of(name).filter_map(|it| Some((it, it.entries.get(place)?)));
             let may_be_in_earlier_record = topic.has_had_record && message.is_handled;
+            if entries().any(|(it, _)| it.has_fresh_redrive(*place)) {
+                return may_be_in_earlier_record;
+            }
+
+            let handlers = || entries().filter(|(it, _)| it.has_handled(*place, &message.content));
+            if topic.has_had_record && !message.is_handled && (message.is_redriven || handlers().next().is_some()) {
+                return true;
+            }
+
             let may_be_hidden = message.is_mark_uncertain || entries().any(|(it, entry)| it.may_hide_end(entry));
-            !message.is_recorded
-                && (may_be_in_earlier_record || may_be_hidden)
-                && !entries().any(|(it, entry)| it.has_handled(*place, &message.content) && !it.may_hide_end(entry))
+            (may_be_in_earlier_record || may_be_hidden) && handlers().all(|(it, entry)| it.may_hide_end(entry))
         })
     }
 
