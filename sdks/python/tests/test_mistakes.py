@@ -3,12 +3,14 @@
 import json
 import re
 from datetime import timedelta
+from enum import Enum
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
-from quorate import Client, Compaction, DeadLetter, Exponential, Message, Push, Retention
+from quorate import Client, Compaction, DeadLetter, Exponential, Message, Push, Retention, v1
+from quorate._admin import _push
 
 WRONG: Any = "7d"
 
@@ -42,6 +44,7 @@ def test_a_wrong_topic_setting_is_named(client: Client, settings: dict[str, Any]
         ({"circuit_breaker": True}, "circuit_breaker is True; it must be a quorate.CircuitBreaker"),
         ({"push": "http://localhost/"}, "push is 'http://localhost/'; it must be a quorate.Push"),
         ({"push": Push("http://localhost/", WRONG)}, "push.format is '7d'; it must be 'wrapped'"),
+        ({"push": Push("http://localhost/", cast(Any, 7))}, "push.format is 7; it must be 'wrapped'"),
     ],
 )
 def test_a_wrong_subscription_setting_is_named(client: Client, settings: dict[str, Any], text: str) -> None:
@@ -68,6 +71,16 @@ def test_an_object_with_the_fields_of_a_settings_class_is_accepted(client: Clien
     assert client.topics.create("jobs", retention=retention).retention.age.seconds == 60
     workers = client.subscriptions.create("workers", "jobs", dead_letter=dead_letter)
     assert workers.dead_letter_policy.max_delivery_attempts == 7
+
+
+def test_a_push_format_may_be_a_member_of_an_enum_of_strings() -> None:
+    # Unlike a `StrEnum`, this class has members whose `str()` isn't their value.
+    class Format(str, Enum):
+        PLAIN = "raw"
+
+    config = _push(Push("http://localhost/", cast(Any, Format.PLAIN)))
+    assert config is not None
+    assert config.format == v1.PushFormat.PUSH_FORMAT_RAW
 
 
 def test_a_schema_may_be_a_dict_unless_it_is_protobuf(quorate_clean_client: Client) -> None:

@@ -554,7 +554,8 @@ def _push(push: Push | None) -> v1.PushConfig | None:
     # The errors of `_wire` show the value, which must not happen to a secret.
     config.MergeFrom(v1.PushConfig(secret=push.secret))
 
-    format_name = f"PUSH_FORMAT_{str(push.format).upper()}"
+    # `str()` of an enum's member would give the member's name, even if the member is a string itself.
+    format_name = f"PUSH_FORMAT_{push.format.upper()}" if hasattr(push.format, "upper") else ""
     if format_name not in v1.PushFormat.keys():  # noqa: SIM118 - Protobuf's enums don't support `in`
         formats = "'wrapped', 'raw', 'raw_with_headers' or 'cloud_event'"
         raise ValueError(f"push.format is {push.format!r:.80}; it must be {formats}")
