@@ -265,6 +265,43 @@ async fn dead_letters_arrive_once_although_their_topic_grows_while_they_are_retr
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_partition_without_a_leader_does_not_stop_the_redrive_of_an_earlier_one() {
+    let mut cluster = Cluster::start(3).await;
+    let holder = create_unreplicated(&cluster.place(1).client, "dead", 1).await[0];
+    let address = cluster.place(holder).client;
+    create(&address, "orders", 1).await;
+    subscribe(&address, "billing", v1::Subscription::default()).await.unwrap();
+    publish(&address, "orders", None, &["a", "b"]).await;
+    nack(&address, "billing", &pull(&address, "billing", 2).await, true).await;
+    dead_letters(&address, 2).await;
+
+    // Both dead letters are in partition 0, because the other partitions are added afterwards.
+    nodes::grow(&address, "dead", 3).await;
+    let other_holder = eventually("another node has a partition", async || {
+        let request = v1::GetTopicRequest { name: "dead".to_owned() };
+        let topic = nodes::topics(&address).await.get_topic(request).await.ok()?.into_inner().topic?;
+        topic.partition_status.into_iter().flat_map(|status| status.replica_node_ids).find(|node| *node != holder)
+    })
+    .await;
+
+    // The first redrive creates the subscription for the marks, which needs all leaders.
+    let request = v1::RedriveDeadLettersRequest { name: "billing".to_owned(), max_messages: 1, ..Default::default() };
+    let mut client = nodes::subscriptions(&address).await;
+    assert_eq!(client.redrive_dead_letters(request.clone()).await.unwrap().into_inner().redriven, 1);
+
+    cluster.stop_node(other_holder).await;
+    let page = eventually("partition 0 is redriven", async || {
+        nodes::subscriptions(&address).await.redrive_dead_letters(request.clone()).await.ok()
+    })
+    .await
+    .into_inner();
+    assert_eq!(page.redriven, 1);
+    assert_eq!(page.next_page_token, "redrive:1", "the token has no ends, because one of them can't be read");
+    drop(client);
+    cluster.stop().await;
+}
+
 /// Waits until the status of `billing` shows this many unpublished dead letters in its only partition.
 async fn await_waiting_dead_letters(address: &str, count: u64) {
     eventually(&format!("{count} dead letters are waiting"), async || {

@@ -7,6 +7,7 @@ mod token;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::TryStreamExt;
 use quorate_filter::Filter;
@@ -32,6 +33,9 @@ use crate::routing::cluster::Leader;
 use crate::routing::router::Routing;
 use crate::session::Session;
 use crate::session::operations::unary_operations;
+
+/// The longest time that a call waits for the ends of all partitions of the dead-letter topic.
+const ENDS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of one call of `RedriveDeadLetters`.
 struct RedriveCall<'a> {
@@ -132,25 +136,49 @@ impl RedriveCall<'_> {
         // Later dead letters are left for the next redrive: they may be messages that have failed again. Such a letter
         // can go to another partition than the message's earlier one, so all ends are read before anything is redriven.
         if cursor.ends.is_empty() {
-            cursor.ends = session.starts(letters, Start::Latest, self.deadline).await?;
+            cursor.ends = self.read_ends(letters).await;
         }
 
         let first = cursor.partition;
-        let partitions = Partition::all(letters)?.into_iter().zip(cursor.ends.clone());
-        for (partition, end) in partitions.skip(first as usize) {
+        for partition in Partition::all(letters)?.into_iter().skip(first as usize) {
             let index = partition.id.index;
+            let known_end = cursor.ends.get(index as usize).copied();
+            if known_end.is_none() && !cursor.ends.is_empty() {
+                // The partition was added after the ends were read, so it has only later dead letters.
+                break;
+            }
             if index > first && self.is_done() {
                 return Ok(Some(Cursor { partition: index, offsets: None, ends: cursor.ends }));
             }
             let (fetch, end) = match cursor.offsets.take() {
                 Some(offsets) => (session.fetch_again(&partition, offsets.start, self.deadline).await?, offsets.end),
-                None => (session.fetch_from(&partition, Start::Earliest, self.deadline).await?, end),
+                None => {
+                    let end = match known_end {
+                        Some(end) => end,
+                        None => {
+                            session.cluster.offset_in(&partition, Start::Latest, "page_token", self.deadline).await?
+                        }
+                    };
+                    (session.fetch_from(&partition, Start::Earliest, self.deadline).await?, end)
+                }
             };
             if let Some(offsets) = self.range(&partition, fetch, end).await? {
                 return Ok(Some(Cursor { partition: index, offsets: Some(offsets), ends: cursor.ends }));
             }
         }
         Ok(None)
+    }
+
+    /// Reads the end of each partition. Returns no ends unless all can be read quickly, because a partition without a
+    /// leader must not hold up the partitions before it. Each end is then read when the redrive reaches its partition,
+    /// and that read reports an error that persists.
+    async fn read_ends(&self, letters: &TopicState) -> Vec<Offset> {
+        let timeout = ENDS_TIMEOUT.min(self.read_until.remaining() / 2);
+        let reading = self.session.starts(letters, Start::Latest, self.deadline);
+        match self.deadline.within(timeout).limit(reading).await {
+            Ok(Ok(ends)) => ends,
+            Ok(Err(_)) | Err(_) => Vec::new(),
+        }
     }
 
     /// Redrives the dead letter with this id.
