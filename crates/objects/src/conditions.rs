@@ -41,6 +41,8 @@ impl Objects {
         match self.upload_if(name, &content, &PutMode::Update(wrong)).await {
             Ok(()) => self.ignores_versions.store(true, Ordering::Relaxed),
             Err(error) if is_conflict(&error) || is_unsupported(&error) => {}
+            // A denial of this write must not hide that the store has ignored the condition of the previous one.
+            Err(crate::Error::PermissionDenied { .. }) if !keeps_existing => {}
             Err(error) => return Err(error),
         }
         Ok(keeps_existing)

@@ -30,8 +30,17 @@ pub struct Signer<'a> {
     topic: String,
     /// The tree of each partition, once its history has been compared with the cluster.
     logs: Vec<Option<Log<'a>>>,
-    /// Whether the store ignores the condition of a write; `None` until that has been tested.
-    ignores_conditions: Option<bool>,
+    /// `None` until the store has been tested.
+    store_test: Option<StoreTest>,
+}
+
+/// The result of testing whether the store honours the condition of a write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StoreTest {
+    Passed,
+    IgnoresConditions,
+    /// The credentials may not write the test's file, so nothing is known.
+    Denied,
 }
 
 struct Context<'a> {
@@ -58,6 +67,9 @@ pub struct Progress {
     /// Whether the store ignores conditions, so that two signers can sign different trees.
     #[serde(skip)]
     pub ignores_conditions: bool,
+    /// Whether the store's conditions are untested, because the credentials may not write the test's file.
+    #[serde(skip)]
+    pub is_test_denied: bool,
     /// Offsets that existed when the round began, and are still unsigned; `None`: unknown.
     pub lag: Option<u64>,
     /// Why the round stopped early. The next round tries again.
@@ -100,7 +112,7 @@ impl<'a> Signer<'a> {
             context: Context { client, store, key, compared: u64::MAX },
             topic: topic.to_owned(),
             logs: Vec::new(),
-            ignores_conditions: None,
+            store_test: None,
         })
     }
 
@@ -129,17 +141,22 @@ impl<'a> Signer<'a> {
             return Err(refused(format!("topic {name} is compacted, so a ledger can't show that it lacks no message")));
         }
 
-        let ignores_conditions = match self.ignores_conditions {
+        let store_test = match self.store_test {
             Some(known) => known,
             None => match context.test_store(&topic).await {
                 Err(error) if is_transient(&error) => return Ok(failed_round(&topic, &error)),
-                tested => *self.ignores_conditions.insert(tested?),
+                tested => *self.store_test.insert(tested?),
             },
         };
 
         self.logs.resize_with(self.logs.len().max(topic.partition_status.len()), || None);
         let rounds = self.logs.iter_mut().zip(&topic.partition_status).map(async |(log, status)| {
-            let mut progress = Progress { partition: status.partition, ignores_conditions, ..Progress::default() };
+            let mut progress = Progress {
+                partition: status.partition,
+                ignores_conditions: store_test == StoreTest::IgnoresConditions,
+                is_test_denied: store_test == StoreTest::Denied,
+                ..Progress::default()
+            };
             match context.partition(&topic, status, log, &mut progress).await {
                 Err(error) if is_transient(&error) => progress.error = Some(error.to_string()),
                 outcome => outcome?,
@@ -188,22 +205,20 @@ impl<'a> Context<'a> {
         Ok(())
     }
 
-    /// Returns whether the store ignores the condition of a write. Refuses such a store, unless it has the topic's
+    /// Tests whether the store ignores the condition of a write. Refuses such a store, unless it has the topic's
     /// ledger already: stopping an existing ledger would make it miss messages.
-    async fn test_store(&self, topic: &Topic) -> Result<bool> {
+    async fn test_store(&self, topic: &Topic) -> Result<StoreTest> {
         match Directory::new(self.store, &topic.name, 0).test_conditions().await {
-            Ok(true) => Ok(false),
+            Ok(true) => Ok(StoreTest::Passed),
             Ok(false) => {
                 let why = "the store ignores the condition of a write (If-None-Match), so two signers, or one that \
                            restarts, could sign different trees; begin the ledger in another store, or in a directory";
                 let refusal = refused(format!("{}: {why}", self.store.location));
-                if self.has_ledger(topic).await? { Ok(true) } else { Err(refusal) }
+                if self.has_ledger(topic).await? { Ok(StoreTest::IgnoresConditions) } else { Err(refusal) }
             }
             // The store's access policy may allow only the files that earlier versions wrote, and so refuse the test's
-            // file. An existing ledger then continues without the test.
-            Err(error @ Error::Store(quorate_objects::Error::PermissionDenied { .. })) => {
-                if self.has_ledger(topic).await? { Ok(false) } else { Err(error) }
-            }
+            // file. That shows no fault of the store, so the signer continues without the test.
+            Err(Error::Store(quorate_objects::Error::PermissionDenied { .. })) => Ok(StoreTest::Denied),
             Err(error) => Err(error),
         }
     }

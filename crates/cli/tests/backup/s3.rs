@@ -26,6 +26,8 @@ struct Bucket {
     lacks_checksums: bool,
     /// The conditional headers that the bucket accepts but ignores.
     ignored: Vec<&'static str>,
+    /// Whether the bucket's policy denies uploads of the object with which a signer tests conditions.
+    denies_write_test: bool,
 }
 
 /// Serves a request to the bucket. `DeleteObjects` and `If-Match` are not implemented.
@@ -50,6 +52,9 @@ async fn serve(
     let prefix = uri.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("prefix="));
 
     match (method, prefix.map(|prefix| prefix.replace("%2F", "/"))) {
+        (Method::PUT, _) if bucket.denies_write_test && key.ends_with("/write-test") => {
+            StatusCode::FORBIDDEN.into_response()
+        }
         (Method::PUT, _) if headers.contains_key("x-amz-checksum-sha256") == bucket.lacks_checksums => {
             StatusCode::BAD_REQUEST.into_response()
         }
@@ -160,6 +165,24 @@ fn a_store_that_ignores_conditions_gets_no_new_ledger_and_keeps_an_existing_one_
 
     let warnings = sign_ignoring(&["if-none-match", "if-match"]).ok().err;
     assert_eq!(warnings.matches("warning: the store ignores the condition").count(), 1, "{warnings}");
+    run("quorate ledger audit orders --store s3://backups/ledger --key k.audit").ok();
+}
+
+#[test]
+fn a_new_ledger_begins_with_a_warning_if_the_test_of_conditions_is_denied() {
+    let cluster = Cluster::start(1);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let address = listener.local_addr().unwrap();
+    let bucket = Arc::new(Mutex::new(Bucket { denies_write_test: true, ..Bucket::default() }));
+    let app = Router::new().fallback(serve).with_state(bucket);
+    runtime.spawn(async { axum::serve(listener, app).await });
+
+    let run = |commands: &str| typed(&cluster, cluster.user().home(), &format!("{}\n{commands}", variables(address)));
+    run("quorate topic create orders; quorate pub orders a; quorate ledger keygen example.com/test --file k.key").ok();
+
+    let warnings = run("quorate ledger run orders --store s3://backups/ledger --key k.key --once").ok().err;
+    assert_eq!(warnings.matches("may not write orders/0/write-test").count(), 1, "{warnings}");
     run("quorate ledger audit orders --store s3://backups/ledger --key k.audit").ok();
 }
 

@@ -92,18 +92,31 @@ impl Run {
         }
     }
 
-    fn report(&self, round: &[Progress], is_first: bool, output: Output) -> Result<(), Failure> {
-        static UNLOCKED_WARNING: std::sync::Once = std::sync::Once::new();
-        static CONDITIONS_WARNING: std::sync::Once = std::sync::Once::new();
+    /// Warns once if the store ignores the condition of a write, or if that couldn't be tested.
+    fn warn_of_conditions(&self, round: &[Progress]) {
+        static WARNING: std::sync::Once = std::sync::Once::new();
         if round.iter().any(|progress| progress.ignores_conditions) {
-            CONDITIONS_WARNING.call_once(|| {
+            WARNING.call_once(|| {
                 notice!(
                     "warning: the store ignores the condition of a write (If-None-Match), so two signers, or one that \
                      restarts during an upload, can sign different trees; run only one signer, and move the ledger to \
                      another store"
                 );
             });
+        } else if round.iter().any(|progress| progress.is_test_denied) {
+            let topic = &self.topic;
+            WARNING.call_once(|| {
+                notice!(
+                    "warning: the credentials may not write {topic}/0/write-test, so the store's conditional writes \
+                     (If-None-Match) are untested; allow that object, and restart the signer"
+                );
+            });
         }
+    }
+
+    fn report(&self, round: &[Progress], is_first: bool, output: Output) -> Result<(), Failure> {
+        static UNLOCKED_WARNING: std::sync::Once = std::sync::Once::new();
+        self.warn_of_conditions(round);
 
         for progress in round {
             let name = format!("{}/{}", self.topic, progress.partition);
