@@ -273,7 +273,7 @@ impl DispatchLoop {
         self.publish_dead_letters().await?;
 
         self.report_gauges();
-        self.report_consumers();
+        more |= self.report_consumers();
         Ok(more)
     }
 
