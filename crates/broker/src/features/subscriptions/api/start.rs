@@ -49,8 +49,25 @@ impl Session {
             // Asking for a snapshot makes the leader begin the subscription.
             return self.snapshot_in(partition, subscription, deadline).await.map(drop);
         }
+        self.await_abandoned_jobs(partition, subscription, deadline).await?;
         let start = subscription.start_of(partition.id.index);
         let command = self.cluster.router.begin_subscription(&map, subscription.id, start);
         self.execute_in(partition, &command, deadline).await.map(drop)
+    }
+
+    /// If a queue's subscription hasn't begun in a partition, waits until the cleanup has marked the unfinished jobs of
+    /// deleted subscriptions as abandoned. Otherwise it would also mark jobs that the new subscription has handled.
+    pub(super) async fn await_abandoned_jobs(
+        &self,
+        partition: &Partition,
+        subscription: &SubscriptionInfo,
+        deadline: Deadline,
+    ) -> Result<(), ApiError> {
+        let map = self.cluster.map.current();
+        if !map.reports_abandoned(subscription.topic) {
+            return Ok(());
+        }
+        // The leader answers a request for a snapshot only when the subscription may begin.
+        self.snapshot_in(partition, subscription, deadline).await.map(drop)
     }
 }

@@ -63,6 +63,7 @@ impl<'a> Marks<'a> {
 
         let session = self.session;
         let subscription = self.subscription(deadline).await?;
+        session.await_abandoned_jobs(partition, &subscription, deadline).await?;
         let map = session.cluster.map.current();
         let start = subscription.start_of(partition.id.index);
         let begin = session.cluster.router.begin_subscription(&map, subscription.id, start);
