@@ -46,8 +46,10 @@ fn reopens_handled_job(step: Step, before: &Model, after: &Model) -> bool {
 pub(super) fn changes_handled_messages(step: Step, before: &Model, after: &Model) -> bool {
     match step {
         Step::DeleteSubscription { .. } => step.topic(before).is_some_and(|topic| {
-            before.topics[&topic].settings.is_queue
-                && (has_handled_message(after, topic) || after.subscriptions_of(topic).next().is_some())
+            let old = &before.topics[&topic];
+            // The subscription that holds the marks of redrives handles messages too.
+            let has_other = old.has_redrive_marks || after.subscriptions_of(topic).next().is_some();
+            old.settings.is_queue && (has_other || has_handled_message(after, topic))
         }),
         // A leader reopens the messages of unsent letters up to a second after the removal of their policy.
         Step::UpdateSubscription { .. } if reopens_handled_job(step, before, after) => true,
