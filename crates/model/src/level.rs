@@ -210,7 +210,7 @@ pub const REPEATED_LOSSES_LEVEL: u32 = 6;
 pub const GROWTH_AT_TOPIC_LIMIT_LEVEL: u32 = 6;
 
 /// From this feature level on, a subscription's snapshot lists the messages that the subscription skips, and a seek to
-/// the snapshot skips them again.
+/// the snapshot skips them again. The seek also restores the settled positions of delayed messages that aren't due yet.
 pub const SNAPSHOT_SKIPS_LEVEL: u32 = 6;
 
 /// From this feature level on, the page token of a redrive has the ends of all partitions of the dead-letter topic.

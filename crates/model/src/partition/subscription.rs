@@ -349,8 +349,8 @@ impl Subscriptions {
         state.start
     }
 
-    /// Seeks a subscription to a snapshot. The start offset is kept within `log`, and the settled positions end at the
-    /// priority lanes' `ends`. Returns the start offset.
+    /// Seeks a subscription to a snapshot. The start offset is kept within `log`, and the settled positions are clipped
+    /// so that they hold no future message. `ends` are the ends of the priority lanes. Returns the start offset.
     pub(super) fn restore(
         &mut self,
         subscription: SubscriptionId,
@@ -364,7 +364,7 @@ impl Subscriptions {
         if self.seeks > seeks
             && let Some(state) = self.states.get_mut(&subscription)
         {
-            for (lane, places) in snapshot.settled(ends) {
+            for (lane, places) in snapshot.settled(ends).chain(snapshot.settled_unreleased(ends, log.end)) {
                 state.lanes.entry(lane).or_default().insert(places);
             }
             if let Some(skipped) = snapshot.skipped_within(start..log.end) {

@@ -80,6 +80,15 @@ impl SubscriptionSnapshot {
     pub fn forget_skips(&mut self) {
         self.partitions.values_mut().for_each(|partition| partition.skipped = None);
     }
+
+    /// Gives each partition with a delayed lane a list of skipped messages, if only an empty one. A seek then uses the
+    /// command of [`SNAPSHOT_SKIPS_LEVEL`](crate::level::SNAPSHOT_SKIPS_LEVEL), which also restores the settled
+    /// messages that aren't due yet.
+    pub fn keep_unreleased(&mut self) {
+        for partition in self.partitions.values_mut().filter(|it| it.lanes.keys().any(|lane| lane.delayed)) {
+            partition.skipped.get_or_insert_default();
+        }
+    }
 }
 
 fn crc(bytes: &[u8]) -> u32 {
@@ -201,6 +210,35 @@ impl Snapshot {
             settled.intervals().map(move |places| (*lane, places.start..places.end.min(end)))
         })
     }
+
+    /// The settled intervals of the delayed lanes that lie beyond the lanes' `ends`. An export writes such intervals
+    /// for skipped messages that aren't due yet, and the copy of an older command has no other record of those.
+    ///
+    /// Only an interval with a single due time is returned, and it ends at `log_end` at the latest, so that it can't
+    /// hold a future message. The result is empty without a list of skipped messages, because replicas of feature
+    /// level 5 apply that command too, and drop these intervals.
+    pub(super) fn settled_unreleased(
+        &self,
+        ends: &BTreeMap<Lane, LanePosition>,
+        log_end: Offset,
+    ) -> Vec<(Lane, Range<LanePosition>)> {
+        let mut unreleased = Vec::new();
+        if self.skipped.is_none() {
+            return unreleased;
+        }
+
+        for (lane, settled) in self.lanes.iter().filter(|(lane, _)| lane.delayed) {
+            let Some(&released) = ends.get(lane) else { continue };
+            for places in settled.intervals() {
+                let start = places.start.max(released);
+                let end = LanePosition { due_ms: places.end.due_ms, offset: places.end.offset.min(log_end) };
+                if start.due_ms == end.due_ms && start < end {
+                    unreleased.push((*lane, start..end));
+                }
+            }
+        }
+        unreleased
+    }
 }
 
 /// The most runs of consecutive [skipped](SubscriptionState::skipped) messages that a snapshot stores as settled. After
@@ -266,6 +304,32 @@ mod tests {
         let lane = Lane { priority: 0, delayed: true };
         let delayed = |offset| Position { lane, place: LanePosition { due_ms: 50, offset: Offset::new(offset) } };
         assert_eq!([0, 1, 2, 3].map(|offset| state.is_settled(delayed(offset))), [false, true, true, false]);
+    }
+
+    #[test]
+    fn a_seek_to_a_snapshot_settles_messages_that_are_not_due_but_no_future_ones() {
+        let lane = Lane { priority: 0, delayed: true };
+        let place = |due_ms, offset| LanePosition { due_ms, offset: Offset::new(offset) };
+        let mut state = SubscriptionState::new(Offset::ZERO);
+        let settled = state.lanes.entry(lane).or_default();
+        settled.insert(LanePosition::FIRST..place(51, 1));
+        settled.insert(place(60, 2)..place(60, 9));
+        settled.insert(place(70, 1)..place(80, 2));
+
+        let restored = |whole: &SubscriptionSnapshot| {
+            let ends = BTreeMap::from([(lane, place(51, 0))]);
+            let mut subscriptions = Subscriptions::default();
+            subscriptions.restore(SUBSCRIPTION, 1, &whole.partitions[&0], Offset::ZERO..Offset::new(4), &ends);
+            let state = subscriptions.get(SUBSCRIPTION).expect("the seek has begun it");
+            Vec::from_iter(state.lanes[&lane].intervals())
+        };
+        let partitions = BTreeMap::from([(0, state.snapshot())]);
+        let mut whole = SubscriptionSnapshot { topic: TopicId::new(7), partitions };
+        let released = LanePosition::FIRST..place(51, 0);
+        assert_eq!(restored(&whole), [released], "the command of level 5 is unchanged");
+
+        whole.keep_unreleased();
+        assert_eq!(restored(&whole), [LanePosition::FIRST..place(51, 1), place(60, 2)..place(60, 4)]);
     }
 
     #[test]

@@ -110,6 +110,8 @@ pub(super) fn restores(
     }
     if level < SNAPSHOT_SKIPS_LEVEL {
         known.forget_skips();
+    } else {
+        known.keep_unreleased();
     }
 
     let restore = |partition: Partition| {
