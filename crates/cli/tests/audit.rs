@@ -60,7 +60,8 @@ const AUDITED: &[(&str, &str, &str, &str)] = &[
         "replicas.transfer_leader",
         "partition 0",
     ),
-    ("VerifyCluster", "cluster verify", "cluster.verify", "rebuilds"),
+    // The seek of a group has just created an internal topic, whose partitions can't be compared without leaders.
+    ("VerifyCluster", "cluster health --wait && $Q cluster verify", "cluster.verify", "rebuilds"),
     ("UpdateZones", "cluster zones --kafka-reads-in-zone", "cluster.zones", ""),
     ("EraseCluster", "cluster erase", "cluster.erase", ""),
     ("DeleteDivergedCopies", "node diverged 1 --delete", "nodes.delete_diverged", ""),
