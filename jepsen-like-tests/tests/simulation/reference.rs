@@ -40,7 +40,9 @@ fn a_saved_sequence_meets_its_known_fault_or_else_passes() {
         let trace = report.trace.join("\n");
 
         assert_eq!(report.failure, None, "{name}:\n{trace}");
-        assert_eq!(report.steps_left_out, 0, "{name}:\n{trace}");
+        // A sequence that leaves out a step by accident no longer tests what it was saved for.
+        let announced = read(&path).lines().filter(|line| *line == "# The next step is left out.").count();
+        assert_eq!(report.steps_left_out, announced, "{name}:\n{trace}");
         if without_sequence.remove(name) {
             let is_met = report.known_faults.contains(name);
             assert!(is_met, "{name} no longer occurs; if it is mended, remove it from known-faults.toml:\n{trace}");
