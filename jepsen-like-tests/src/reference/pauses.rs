@@ -16,8 +16,8 @@ use super::run::{NOTICE_TIME, Run};
 /// it leaves each message for at least a second.
 const READ_PAUSE: Duration = Duration::from_millis(250);
 
-/// What decides whether retention removes a partition's oldest segment. The time is missing here, because every jump of
-/// the clocks has its own pause.
+/// The topic's settings and the partition's end, by which retention decides whether to remove the oldest segment. The
+/// current time is left out, because the run already pauses after every jump of the clocks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct RetentionState {
     settings: TopicSettings,

@@ -41,9 +41,9 @@ impl DispatchLoop {
     }
 }
 
-/// Converts a settlement's times from the actor's monotonic clock to the time of day. Whoever reads them from the log
-/// compares them with the wall clock, as retention does with the age of a dead letter, and the next leader with the
-/// due time of a retry.
+/// Converts a settlement's timestamps from the actor's monotonic clock to wall-clock time. The log must hold wall-clock
+/// times, because retention computes a dead letter's age from its timestamp, and the next leader compares a retry's due
+/// time with its own wall clock.
 fn shift_times(settlement: &mut Settlement, step_ms: i64) {
     for (_, retry) in &mut settlement.retries {
         retry.first_delivered_ms = retry.first_delivered_ms.saturating_add_signed(step_ms);

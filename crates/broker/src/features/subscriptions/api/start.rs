@@ -56,7 +56,8 @@ impl Session {
     }
 
     /// If a queue's subscription hasn't begun in a partition, waits until the cleanup has marked the unfinished jobs of
-    /// deleted subscriptions as abandoned. Otherwise it would also mark jobs that the new subscription has handled.
+    /// deleted subscriptions as abandoned. Otherwise the cleanup would also mark jobs that the new subscription has
+    /// handled.
     pub(super) async fn await_abandoned_jobs(
         &self,
         partition: &Partition,
