@@ -12,6 +12,7 @@ use super::{
     MetaMachine, MetaRejected, MetaReply, NewSubscription, NewTopic, SubscriptionChange, TopicChange, TopicState,
 };
 use crate::ids::{SubscriptionId, TopicId};
+use crate::level::SINGLE_VERSION_DELETION_LEVEL;
 use crate::limits::NAME_BYTES_MAX;
 use crate::names::{SubscriptionName, TopicName};
 
@@ -201,6 +202,8 @@ impl MetaMachine {
     pub(super) fn change_catalog(&mut self, command: CatalogCommand) -> Result<MetaReply, MetaRejected> {
         self.catalog.check(&command, self.nodes.level)?;
         let CatalogCommand { kind, name, bytes, owner, change, .. } = command;
+        let shares_version = self.nodes.level >= SINGLE_VERSION_DELETION_LEVEL
+            && matches!(change, Some(ResourceChange::DeleteSubscription(_)));
         let owner = match change.map(|change| self.change_resource(change)).transpose()? {
             Some(MetaReply::TopicCreated { topic, .. } | MetaReply::TopicUpdated { topic }) => {
                 Some(Owner::Topic(topic.id))
@@ -210,7 +213,7 @@ impl MetaMachine {
             ) => Some(Owner::Subscription(subscription.id)),
             _ => owner,
         };
-        let reply = self.reply_with_version(true);
+        let reply = self.reply_with_version(!shares_version);
 
         let document = bytes.map(|bytes| Arc::new(Document { version: self.version, owner, bytes }));
         if document.as_ref().is_some_and(|it| !it.is_needed(kind, &name, &self.topics, &self.subscriptions.table)) {
