@@ -216,8 +216,9 @@ pub const SNAPSHOT_SKIPS_LEVEL: u32 = 6;
 /// From this feature level on, the page token of a redrive has the ends of all partitions of the dead-letter topic.
 pub const REDRIVE_ENDS_LEVEL: u32 = 6;
 
-/// From this feature level on, deleting a subscription through the Pub/Sub API raises the map's version by one, not by
-/// two. A node that gets the next version then knows that no other change of the subscription came before the deletion.
+/// From this feature level on, when the Pub/Sub API deletes or detaches a subscription, the change of its document
+/// shares the map version of the deletion. A node can then see that no change of the filter came between its previous
+/// map and the deletion.
 pub const SINGLE_VERSION_DELETION_LEVEL: u32 = 6;
 
 /// The version byte of a checkpoint or cluster map, and the feature level needed to read that format.

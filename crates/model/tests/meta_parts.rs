@@ -218,6 +218,31 @@ fn subscribe(machine: &mut MetaMachine, name: &str) {
     apply(machine, MetaCommand::CreateSubscription(new));
 }
 
+/// Replicas of 0.4.0 raise the version twice, and all replicas must agree on it during an upgrade.
+#[test]
+fn a_subscriptions_deletion_with_its_document_takes_two_versions_below_level_6_and_then_one() {
+    use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
+
+    let versions_taken = |level| {
+        let mut machine = cluster_with_parts();
+        register_both(&mut machine, level);
+        subscribe(&mut machine, "workers");
+        let before = machine.cluster_map().version;
+
+        let deletion = CatalogCommand {
+            kind: Kind::Subscription,
+            name: "workers".to_owned(),
+            expected: None,
+            bytes: None,
+            owner: None,
+            change: Some(ResourceChange::DeleteSubscription("workers".parse().unwrap())),
+        };
+        apply(&mut machine, MetaCommand::Catalog(Box::new(deletion)));
+        machine.cluster_map().version - before
+    };
+    assert_eq!([5, 6].map(versions_taken), [2, 1]);
+}
+
 fn share(group: &str, change: ShareChange) -> MetaCommand {
     MetaCommand::ShareGroup(Box::new(ShareCommand { group: group.to_owned(), change }))
 }

@@ -213,6 +213,7 @@ impl MetaMachine {
             ) => Some(Owner::Subscription(subscription.id)),
             _ => owner,
         };
+        // A deletion has already raised the version.
         let reply = self.reply_with_version(!shares_version);
 
         let document = bytes.map(|bytes| Arc::new(Document { version: self.version, owner, bytes }));
