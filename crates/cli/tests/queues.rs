@@ -116,6 +116,9 @@ fn a_mirror_skips_the_jobs_that_its_source_queue_has_already_removed() {
     let mirror = target.background(&run, "first.log");
     wait_for_sync(&target, "jobs");
     drop(mirror);
+    // A mirror that is killed during a sync leaves a hold of ten minutes on the source's jobs. A restart ends the hold.
+    source.line("dev restart 1").ok();
+    source.wait_healthy();
     source.line("pub jobs second").ok();
     source.line("sub workers --count 2").ok();
     eventually("both are freed", || (partition(&source, "jobs")["log_start_offset"] == 2).then_some(()));
