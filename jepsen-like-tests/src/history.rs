@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use self::action::{Action, DeadLetter, DeliveryOptions, Purpose, Seen, Settled, TopicOperation};
 pub use self::counters::Counters;
 pub use self::kafka::KafkaAction;
+pub(crate) use self::recorder::Reservation;
 pub use self::recorder::{History, Op, Recorder};
 pub use self::schedules::{Occurrences, Reminder, ScheduleAction};
 pub use self::store::{StoreAction, ValueOperation};

@@ -58,6 +58,15 @@ struct Open<'a> {
     expires_ms: Option<u64>,
 }
 
+impl Open<'_> {
+    /// Describes the message's latest delivery so far, because a long run may not have kept its history.
+    fn last_delivery(&self) -> String {
+        let Some(last) = self.in_flight.last() else { return "it wasn't delivered yet".to_owned() };
+        let nack = last.returned().map(|end| format!(", with a nack confirmed at {} ms", end.at_ms));
+        format!("its last delivery was {last}{}", nack.unwrap_or_default())
+    }
+}
+
 fn check_line(operations: &Operations<'_>, letters: &Letters<'_>, line: &[&Delivery<'_>]) -> Vec<String> {
     let mut complaints = Vec::new();
     let is_open = |taken: &&Delivery<'_>| {
@@ -93,8 +102,10 @@ fn check_line(operations: &Operations<'_>, letters: &Letters<'_>, line: &[&Deliv
             if !is_expired
                 && !state.in_flight.iter().any(|earlier_delivery| is_in_flight(earlier_delivery, taken, state.attempt))
             {
+                let key = taken.key;
+                let last = state.last_delivery();
                 complaints
-                    .push(format!("{taken}, while offset {earlier} of its key {} is not acknowledged", taken.key));
+                    .push(format!("{taken}, while offset {earlier} of its key {key} is not acknowledged: {last}"));
             }
         }
 

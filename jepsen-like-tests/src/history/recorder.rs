@@ -81,6 +81,22 @@ impl Op {
     }
 }
 
+/// The next place in the history, from [`Recorder::reserve`].
+pub(crate) struct Reservation<'a> {
+    recorder: &'a Recorder,
+    recorded: MutexGuard<'a, Recorded>,
+}
+
+impl Reservation<'_> {
+    /// Like [`Recorder::occurrence`], at the reserved place.
+    pub(crate) fn occurrence(mut self, process: &str, action: Action) -> u64 {
+        self.recorded.next_op += 1;
+        let op = Op { number: self.recorded.next_op, process: process.to_owned() };
+        self.recorder.record(self.recorded, &op, Phase::Ok, action);
+        op.number
+    }
+}
+
 impl Recorder {
     /// Everything recorded also goes into `trace`, and gets its time from there.
     #[must_use]
@@ -104,11 +120,13 @@ impl Recorder {
 
     /// Records an instantaneous operation. Returns its number, which later events refer to.
     pub fn occurrence(&self, process: &str, action: Action) -> u64 {
-        let mut recorded = self.recorded.lock();
-        recorded.next_op += 1;
-        let op = Op { number: recorded.next_op, process: process.to_owned() };
-        self.record(recorded, &op, Phase::Ok, action);
-        op.number
+        self.reserve().occurrence(process, action)
+    }
+
+    /// Reserves the next place in the history. Other threads can't record until the reservation is used or dropped, so
+    /// the caller must not wait meanwhile.
+    pub(crate) fn reserve(&self) -> Reservation<'_> {
+        Reservation { recorder: self, recorded: self.recorded.lock() }
     }
 
     /// Records an instantaneous event that has no operation number.
@@ -166,6 +184,23 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
     use super::*;
     use crate::history::{DeliveryOptions, Purpose, Seen, Settled};
+
+    #[test]
+    fn another_threads_event_follows_the_reserved_one() {
+        let recorder = Recorder::new(Trace::new());
+        let reservation = recorder.reserve();
+        let (starting, started) = std::sync::mpsc::channel();
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                starting.send(()).unwrap();
+                recorder.occurrence("later", Action::Healed);
+            });
+            started.recv().unwrap();
+            reservation.occurrence("reserved", Action::Healed);
+        });
+        let processes = Vec::from_iter(recorder.into_history().events.into_iter().map(|event| event.process));
+        assert_eq!(processes, ["reserved", "later"]);
+    }
 
     #[test]
     fn a_history_round_trips_through_json() {

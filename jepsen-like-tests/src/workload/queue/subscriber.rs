@@ -1,6 +1,8 @@
 //! A subscriber of the `queue` workload.
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -10,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{ACK_DEADLINE, Role};
-use crate::history::{Action, Phase, Settled};
+use crate::history::{Action, Phase, Reservation, Settled};
 use crate::workload::log::what_was_seen;
 use crate::workload::{RunState, Stage};
 
@@ -151,8 +153,8 @@ impl Stream<'_> {
         // Reconnects when an API key becomes available.
         while self.course.access().has_api_key() == has_api_key {
             tokio::select! {
-                next = subscriber.next() => match next {
-                    Some(delivery) => self.take(delivery?),
+                next = poll_fn(|context| self.poll_delivery(&mut subscriber, context)) => match next {
+                    Some(received) => self.react(received?),
                     None => return Ok(()),
                 },
                 () = sleep_until(leaves_at) => break,
@@ -176,10 +178,18 @@ impl Stream<'_> {
         }
     }
 
-    fn take(&mut self, delivery: Delivery) {
-        let now = Instant::now();
-        self.forgotten.retain(|(until, _)| *until > now);
+    /// Takes the next delivery and records it, in one step. If the thread stalled between the two, another thread could
+    /// first record a later nack of the same key, and the delivery would seem to overtake the nacked message.
+    fn poll_delivery(
+        &self,
+        subscriber: &mut Subscriber,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Received, ClientError>>> {
+        let reservation = self.course.recorder().reserve();
+        subscriber.poll_next_unpin(context).map_ok(|delivery| self.record(reservation, delivery))
+    }
 
+    fn record(&self, reservation: Reservation<'_>, delivery: Delivery) -> Received {
         let message = &delivery.message;
         let seen = what_was_seen(message);
         let key = String::from_utf8_lossy(&message.ordering_key).into_owned();
@@ -194,7 +204,7 @@ impl Stream<'_> {
             key,
             attempt: delivery.attempt,
         };
-        let number = self.course.recorder().occurrence(&self.name, action);
+        let number = reservation.occurrence(&self.name, action);
 
         let taken = Taken {
             course: self.course.clone(),
@@ -203,6 +213,13 @@ impl Stream<'_> {
             message,
             number,
         };
+        Received { delivery, taken }
+    }
+
+    fn react(&mut self, received: Received) {
+        let Received { delivery, taken } = received;
+        let now = Instant::now();
+        self.forgotten.retain(|(until, _)| *until > now);
 
         let is_redeliverable =
             delivery.message.expire_at_ms.is_none() && self.role.max_attempts.is_none_or(|max| delivery.attempt < max);
@@ -226,6 +243,12 @@ impl Stream<'_> {
             Reaction::Drop => drop(delivery),
         }
     }
+}
+
+/// A delivery that the history has recorded.
+struct Received {
+    delivery: Delivery,
+    taken: Taken,
 }
 
 /// A delivery, for the history.
