@@ -49,6 +49,8 @@ impl DeletedFilters {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use quorate_model::level::FEATURE_LEVEL;
     use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
     use quorate_model::meta::cleanup::CleanupChange;
