@@ -2,7 +2,7 @@
 
 use proptest::prelude::{Just, Strategy, any, prop_oneof};
 use quorate_model::RetryPolicy;
-use quorate_model::partition::subscription::deliver::{DeliverySettings, DispatchLimits, KeyLimits};
+use quorate_model::partition::subscription::deliver::{DeliverySettings, DispatchLimits, KeyLimits, SessionId};
 
 /// One step of a generated test. Times are in milliseconds.
 #[derive(Clone, Debug)]
@@ -42,6 +42,9 @@ pub(crate) enum Command {
         is_carried_out: bool,
         is_same_term: bool,
     },
+    /// A planned transfer of leadership. The leader commits all settlements, and the next leader continues the leases
+    /// of the sessions that [`keeps_leases`] names. All sessions then rejoin with their credit.
+    Transfer,
     Advance(u64),
     /// Delayed messages that are due are released.
     Release,
@@ -58,6 +61,12 @@ pub(crate) enum Command {
     },
     /// The oldest pending dead letter is published.
     SendLetter,
+}
+
+/// Whether a session asks to keep its leases through a transfer of leadership. One of these sessions prefetches, and
+/// the other doesn't.
+pub(crate) fn keeps_leases(session: SessionId) -> bool {
+    session.0 <= 2
 }
 
 /// A subscriber's response to a delivery.
@@ -116,7 +125,7 @@ fn any_ack_action() -> impl Strategy<Value = AckAction> {
 }
 
 fn any_command() -> impl Strategy<Value = Command> {
-    let session = || 1_u64..4;
+    let session = || 1_u64..5;
     let back = prop_oneof![6 => 0_usize..6, 2 => 0_usize..40];
     prop_oneof![
         6 => proptest::collection::vec(any_draft(), 1..7).prop_map(Command::Publish),
@@ -131,6 +140,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         6 => Just(Command::Commit),
         2 => any::<(bool, bool)>()
             .prop_map(|(is_carried_out, is_same_term)| Command::Fail { is_carried_out, is_same_term }),
+        3 => Just(Command::Transfer),
         5 => (1_u64..15).prop_map(Command::Advance),
         3 => Just(Command::Release),
         2 => Just(Command::CloseSegment),

@@ -2,7 +2,8 @@
 //!
 //! - **Attempts**: the attempt number is the number of failed deliveries plus one. A delivery fails by a nack, a
 //!   timeout or a disconnect. A recall, because an earlier message of the same key failed, isn't a failure.
-//! - **Certain** state is state from a committed settlement. Only that survives a leader change.
+//! - **Certain** state is state from a committed settlement. Only that survives a leader change. A planned
+//!   transfer also keeps the leases of the subscribers that ask for it.
 //! - **Keys** (`ordered`): a message is delivered only if no other message of its key is busy: in flight, awaiting a
 //!   retry, or settled but not committed. Earlier messages of its key and priority lane go first, unless their
 //!   settlement is committed or they have expired. Messages of one key that are in flight together go to one
@@ -19,7 +20,7 @@ use quorate_model::partition::subscription::deliver::{
 };
 use quorate_model::partition::subscription::{Lane, LanePosition, Position};
 
-use super::commands::AckAction;
+use super::commands::{AckAction, keeps_leases};
 
 /// How a message was settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,11 +38,13 @@ pub(crate) struct State {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct HeldLease {
+pub(crate) struct HeldLease {
     lease: LeaseId,
     /// The session that holds the lease; `None` if the subscriber disconnected without returning the message.
     session: Option<SessionId>,
     deadline_ms: u64,
+    /// Whether the lease outlasts a transfer of leadership.
+    is_kept: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -147,7 +150,7 @@ impl Reference {
 
 /// Subscriber requests and state changes.
 impl Reference {
-    pub(crate) fn respond(&mut self, what: AckAction, lease: Option<LeaseId>, offset: Offset, now_ms: u64) -> Expected {
+    pub(crate) fn respond(&mut self, what: AckAction, lease: LeaseId, offset: Offset, now_ms: u64) -> Expected {
         let floor = self.floor;
         let pause_ms = |rules: &DeliverySettings, attempts| rules.retry.pause_ms(attempts, 0);
         let rules = self.rules.clone();
@@ -157,8 +160,8 @@ impl Reference {
             return expected(Outcome::AlreadySettled, false);
         }
 
-        let is_held = lease.is_some() && message.out.map(|out| out.lease) == lease;
-        let counts = is_held || (what == AckAction::Ack && lease.is_some() && message.came_back == lease);
+        let is_held = message.out.is_some_and(|out| out.lease == lease);
+        let counts = is_held || (what == AckAction::Ack && message.came_back == Some(lease));
         // The test can't observe when the dispatcher skips an expired message.
         let may_be_gone = !is_held && message.has_expired(now_ms);
         if !counts {
@@ -293,6 +296,20 @@ impl Reference {
         }
     }
 
+    /// For each message, the lease that a transfer of leadership passes on. Such a lease belongs to no session.
+    /// Only its remaining time is passed on, so an overdue lease expires at the time of the transfer.
+    pub(crate) fn kept_leases(&self, now_ms: u64) -> Vec<Option<HeldLease>> {
+        let detached = |out: HeldLease| HeldLease { session: None, deadline_ms: out.deadline_ms.max(now_ms), ..out };
+        self.messages.iter().map(|message| message.out.filter(|out| out.is_kept).map(detached)).collect()
+    }
+
+    /// Restores the transferred leases after [`Reference::fail_over`], except those of messages that retention removed.
+    pub(crate) fn continue_leases(&mut self, kept: Vec<Option<HeldLease>>) {
+        for (message, out) in self.messages.iter_mut().zip(kept) {
+            message.out = out.filter(|_| message.position.offset() >= self.floor);
+        }
+    }
+
     pub(crate) fn reset_for_seek(&mut self) {
         self.messages.iter_mut().for_each(|message| message.certain = State::default());
     }
@@ -387,8 +404,9 @@ impl Reference {
             }
 
             let deadline_ms = now_ms + self.rules.ack_deadline_ms;
+            let is_kept = keeps_leases(*session);
             let message = self.at_mut(position.offset());
-            message.out = Some(HeldLease { lease: *lease, session: Some(*session), deadline_ms });
+            message.out = Some(HeldLease { lease: *lease, session: Some(*session), deadline_ms, is_kept });
             message.came_back = None;
         }
     }

@@ -1,20 +1,20 @@
 //! Simulates a partition leader that serves one subscription, and checks each step against the reference model.
 
+mod replacing;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_model::partition::LaneRow;
 use quorate_model::partition::subscription::deliver::{
     Answer, Credits, Dispatcher, LeaseId, Outcome, Return, SessionId, WaiterId,
 };
-use quorate_model::partition::subscription::{
-    KeyHash, Lane, LanePosition, Position, SubscriptionRejected, SubscriptionState,
-};
+use quorate_model::partition::subscription::{KeyHash, Lane, LanePosition, Position, SubscriptionState};
 use quorate_model::{
     Change, Codec, DeliveryOptions, Machine, MachineKind, Offset, PartitionCommand, PartitionId, PartitionMachine,
     Record, RecordBatchBuilder, Reply, SubscriptionId, TopicId,
 };
 
-use super::commands::{AckAction, Command, Draft, Program};
+use super::commands::{AckAction, Command, Draft, Program, keeps_leases};
 use super::reference::{Message, Reference, SettledAs};
 
 const PARTITION: PartitionId = PartitionId::new(TopicId::new(1), 0);
@@ -158,6 +158,7 @@ impl World {
             Command::Propose { all } => self.propose(*all),
             Command::Commit => self.commit(),
             Command::Fail { is_carried_out, is_same_term } => self.fail(*is_carried_out, *is_same_term),
+            Command::Transfer => self.transfer(),
             Command::Advance(by_ms) => self.now_ms += by_ms,
             Command::Release => drop(self.apply(&PartitionCommand::Release { time_ms: self.now_ms })),
             Command::CloseSegment => drop(self.apply(&PartitionCommand::CloseSegment)),
@@ -249,6 +250,9 @@ impl World {
             // The session's application takes each message at once, so none counts as prefetched.
             self.dispatcher.begin(session, LeaseId(u64::MAX));
         }
+        if keeps_leases(session) {
+            self.dispatcher.keep_leases(session, false);
+        }
     }
 
     /// Runs one iteration of the leader's dispatch loop: reads, delivers and checks the deliveries.
@@ -279,11 +283,12 @@ impl World {
 
     fn respond(&mut self, what: AckAction, delivered: PastDelivery) {
         let PastDelivery { term, lease, position } = delivered;
-        let lease = (term == self.term).then_some(lease);
         self.last_waiter += 1;
         let waiter = WaiterId(self.last_waiter);
         let now_ms = self.now_ms;
         let expected = self.reference.respond(what, lease, position.offset(), now_ms);
+        // Like the broker, this passes on a lease of an earlier term only if the lease may have been transferred.
+        let lease = (term == self.term || self.dispatcher.is_transferred(lease)).then_some(lease);
         let failed =
             self.reference.at(position.offset()).certain.failed + u32::from(expected.outcomes == [Outcome::Done]);
         self.requests.insert(waiter, OpenRequest { what, position, outcomes: expected.outcomes, failed });
@@ -389,55 +394,6 @@ impl World {
             assert_eq!(is_dead, self.letters.contains(&position.offset()), "{message:?}");
         }
         assert_eq!(u64::from(self.letters_ever), state.tally().dead_lettered);
-    }
-
-    pub(crate) fn fail(&mut self, is_carried_out: bool, is_same_term: bool) {
-        if let Some(proposed) = self.proposed.take().filter(|_| is_carried_out) {
-            self.carry_out(&proposed);
-        }
-        let checkpoint = self.machine.checkpoint();
-        let restored = Machine::restore(self.machine.kind(), &checkpoint).unwrap();
-        assert_eq!(restored, self.machine);
-        self.term += u64::from(!is_same_term);
-        self.credits = SessionCredits::default();
-        self.replace_dispatcher();
-    }
-
-    fn seek(&mut self, percent: u64, is_carried_out_before: bool) {
-        let proposed = self.proposed.take();
-        if let Some(proposed) = proposed.as_ref().filter(|_| is_carried_out_before) {
-            self.carry_out(proposed);
-        }
-        self.last_seek += 1;
-        let subscription = SUBSCRIPTION;
-        let request = self.last_seek;
-        let to = self.part(percent);
-        assert_eq!(self.apply(&PartitionCommand::Seek { subscription, request, to }), Reply::Seeked(to));
-        if let Some(proposed) = proposed.filter(|_| !is_carried_out_before) {
-            let reply = self.apply(&proposed);
-            let moved = |rejected: &SubscriptionRejected| matches!(rejected, SubscriptionRejected::Moved { .. });
-            assert!(matches!(&reply, Reply::Subscription(Err(rejected)) if moved(rejected)), "{reply:?}");
-        }
-        self.reference.reset_for_seek();
-        self.letters.clear();
-        // Earlier deliveries belong to the previous generation, so the API rejects their ack ids.
-        self.delivered.clear();
-        let sessions: Vec<SessionId> = self.credits.credit.keys().copied().collect();
-        self.replace_dispatcher();
-        sessions.into_iter().for_each(|session| self.join(session));
-    }
-
-    fn replace_dispatcher(&mut self) {
-        let first_lease = LeaseId(1 + 100_000 * self.dispatchers);
-        self.dispatchers += 1;
-        let rules = self.program.rules.clone();
-        let bounds = self.program.bounds;
-        let dispatcher = Dispatcher::new(SUBSCRIPTION, rules, bounds, self.state(), first_lease);
-        let unanswered: BTreeSet<WaiterId> = std::mem::replace(&mut self.dispatcher, dispatcher).unanswered().collect();
-        let waiting: BTreeSet<WaiterId> = std::mem::take(&mut self.requests).into_keys().collect();
-        assert_eq!(unanswered, waiting);
-        self.reference.fail_over(self.state().start());
-        self.check_state();
     }
 
     pub(crate) fn send_letter(&mut self) {
