@@ -59,7 +59,8 @@ struct Open<'a> {
 }
 
 impl Open<'_> {
-    /// Describes the message's latest delivery so far, because a long run may not have kept its history.
+    /// Describes the message's latest delivery for a complaint. A long run may not save its history, so the complaint
+    /// must carry these details.
     fn last_delivery(&self) -> String {
         let Some(last) = self.in_flight.last() else { return "it wasn't delivered yet".to_owned() };
         let nack = last.returned().map(|end| format!(", with a nack confirmed at {} ms", end.at_ms));
@@ -145,7 +146,7 @@ fn is_in_flight(earlier_delivery: &Delivery<'_>, taken: &Delivery<'_>, latest_at
 
 #[cfg(test)]
 mod tests {
-    use super::check;
+    use super::{Operations, check};
     use crate::checker::script::{Record, Script, record};
     use crate::history::{DeliveryOptions, Phase, Settled};
 
@@ -194,6 +195,19 @@ mod tests {
         assert_eq!(again().deliver("c", "s", M2, 1).0.complaints(check), 0);
         let elsewhere = returned().deliver("d", "s", M1, 2).0.at(1_000);
         assert_eq!(elsewhere.deliver("c", "s", M2, 1).0.complaints(check), 1, "the later attempt is another's");
+    }
+
+    #[test]
+    fn a_complaint_names_the_last_delivery_and_the_nack_of_the_skipped_message() {
+        let first_complaint = |script: Script| check(&Operations::of(&script.history())).remove(0);
+
+        let (held, delivery) = script().at(500).deliver("c", "s", M1, 1);
+        let returned = held.at(700).nack(delivery, Phase::Ok, Some(Settled::Done));
+        let complaint = first_complaint(returned.deliver("d", "s", M2, 1).0);
+        assert!(complaint.ends_with("attempt 1, taken by c at 500 ms, with a nack confirmed at 700 ms"), "{complaint}");
+
+        let complaint = first_complaint(script().deliver("d", "s", M2, 1).0.deliver("c", "s", M1, 1).0);
+        assert!(complaint.ends_with("it wasn't delivered yet"), "{complaint}");
     }
 
     #[test]

@@ -1,10 +1,12 @@
 //! Records, writes and parses histories.
 
 use std::fs::File;
+use std::future::poll_fn;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 use std::sync::Arc;
 
+use futures::{Stream, StreamExt as _};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{Action, Event, Phase};
@@ -81,7 +83,7 @@ impl Op {
     }
 }
 
-/// The next place in the history, from [`Recorder::reserve`].
+/// The next place in the history, from [`Recorder::reserve_next`].
 pub(crate) struct Reservation<'a> {
     recorder: &'a Recorder,
     recorded: MutexGuard<'a, Recorded>,
@@ -123,10 +125,19 @@ impl Recorder {
         self.reserve().occurrence(process, action)
     }
 
-    /// Reserves the next place in the history. Other threads can't record until the reservation is used or dropped, so
-    /// the caller must not wait meanwhile.
-    pub(crate) fn reserve(&self) -> Reservation<'_> {
+    fn reserve(&self) -> Reservation<'_> {
         Reservation { recorder: self, recorded: self.recorded.lock() }
+    }
+
+    /// Polls `stream` with the history locked, and returns the next item with that lock still held. The lock isn't
+    /// reentrant, so the stream must not record. The caller must use or drop the reservation before it awaits or
+    /// records anything else.
+    pub(crate) async fn reserve_next<S: Stream + Unpin>(&self, stream: &mut S) -> (Reservation<'_>, Option<S::Item>) {
+        poll_fn(|context| {
+            let reservation = self.reserve();
+            stream.poll_next_unpin(context).map(|item| (reservation, item))
+        })
+        .await
     }
 
     /// Records an instantaneous event that has no operation number.
@@ -182,24 +193,32 @@ impl Recorder {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
+    use futures::FutureExt as _;
+
     use super::*;
     use crate::history::{DeliveryOptions, Purpose, Seen, Settled};
 
     #[test]
-    fn another_threads_event_follows_the_reserved_one() {
+    fn nothing_can_be_recorded_between_taking_an_item_and_recording_it() {
         let recorder = Recorder::new(Trace::new());
-        let reservation = recorder.reserve();
-        let (starting, started) = std::sync::mpsc::channel();
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                starting.send(()).unwrap();
-                recorder.occurrence("later", Action::Healed);
-            });
-            started.recv().unwrap();
-            reservation.occurrence("reserved", Action::Healed);
-        });
-        let processes = Vec::from_iter(recorder.into_history().events.into_iter().map(|event| event.process));
-        assert_eq!(processes, ["reserved", "later"]);
+        let mut is_locked = futures::stream::repeat_with(|| recorder.recorded.is_locked());
+
+        let (reservation, was_locked) = recorder.reserve_next(&mut is_locked).now_or_never().unwrap();
+        assert_eq!(was_locked, Some(true), "while the item is taken");
+        assert!(recorder.recorded.is_locked(), "until the item is recorded");
+
+        reservation.occurrence("subscriber", Action::Healed);
+        assert!(!recorder.recorded.is_locked());
+    }
+
+    #[test]
+    fn events_can_be_recorded_while_a_stream_has_no_item() {
+        let recorder = Recorder::new(Trace::new());
+        let mut silent = futures::stream::pending::<()>();
+
+        let mut next = Box::pin(recorder.reserve_next(&mut silent));
+        assert!(next.as_mut().now_or_never().is_none());
+        assert!(!recorder.recorded.is_locked());
     }
 
     #[test]

@@ -1,11 +1,8 @@
 //! A subscriber of the `queue` workload.
 
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use quorate_client::{ClientError, Delivery, Settled as Response, Subscriber};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -153,8 +150,8 @@ impl Stream<'_> {
         // Reconnects when an API key becomes available.
         while self.course.access().has_api_key() == has_api_key {
             tokio::select! {
-                next = poll_fn(|context| self.poll_delivery(&mut subscriber, context)) => match next {
-                    Some(received) => self.react(received?),
+                next = self.receive(&mut subscriber) => match next? {
+                    Some(received) => self.react(received),
                     None => return Ok(()),
                 },
                 () = sleep_until(leaves_at) => break,
@@ -180,13 +177,9 @@ impl Stream<'_> {
 
     /// Takes the next delivery and records it, in one step. If the thread stalled between the two, another thread could
     /// first record a later nack of the same key, and the delivery would seem to overtake the nacked message.
-    fn poll_delivery(
-        &self,
-        subscriber: &mut Subscriber,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Received, ClientError>>> {
-        let reservation = self.course.recorder().reserve();
-        subscriber.poll_next_unpin(context).map_ok(|delivery| self.record(reservation, delivery))
+    async fn receive(&self, subscriber: &mut Subscriber) -> Result<Option<Received>, ClientError> {
+        let (reservation, next) = self.course.recorder().reserve_next(subscriber).await;
+        Ok(next.transpose()?.map(|delivery| self.record(reservation, delivery)))
     }
 
     fn record(&self, reservation: Reservation<'_>, delivery: Delivery) -> Received {
@@ -206,18 +199,18 @@ impl Stream<'_> {
         };
         let number = reservation.occurrence(&self.name, action);
 
-        let taken = Taken {
+        Received {
+            delivery,
             course: self.course.clone(),
             name: Arc::clone(&self.name),
             subscription: self.role.subscription,
             message,
             number,
-        };
-        Received { delivery, taken }
+        }
     }
 
     fn react(&mut self, received: Received) {
-        let Received { delivery, taken } = received;
+        let delivery = &received.delivery;
         let now = Instant::now();
         self.forgotten.retain(|(until, _)| *until > now);
 
@@ -232,15 +225,15 @@ impl Stream<'_> {
                     if !after.is_zero() {
                         sleep(after).await;
                     }
-                    taken.acknowledge(delivery).await;
+                    received.acknowledge().await;
                 });
             }
             Reaction::Return { pause } => {
-                self.reactions.spawn(taken.nack(delivery, pause));
+                self.reactions.spawn(received.nack(pause));
             }
-            Reaction::Release => delivery.release(),
-            Reaction::Forget => self.forgotten.push((now + 2 * ACK_DEADLINE, delivery)),
-            Reaction::Drop => drop(delivery),
+            Reaction::Release => received.delivery.release(),
+            Reaction::Forget => self.forgotten.push((now + 2 * ACK_DEADLINE, received.delivery)),
+            Reaction::Drop => drop(received),
         }
     }
 }
@@ -248,11 +241,6 @@ impl Stream<'_> {
 /// A delivery that the history has recorded.
 struct Received {
     delivery: Delivery,
-    taken: Taken,
-}
-
-/// A delivery, for the history.
-struct Taken {
     course: RunState,
     name: Arc<str>,
     subscription: &'static str,
@@ -260,8 +248,8 @@ struct Taken {
     number: u64,
 }
 
-impl Taken {
-    async fn acknowledge(self, delivery: Delivery) {
+impl Received {
+    async fn acknowledge(self) {
         let action = |settled, why| Action::Acknowledge {
             subscription: self.subscription.to_owned(),
             message: self.message.clone(),
@@ -270,7 +258,7 @@ impl Taken {
             why,
         };
         let op = self.course.recorder().invoke(&self.name, action(None, String::new()));
-        let (phase, settled, why) = match delivery.ack().await {
+        let (phase, settled, why) = match self.delivery.ack().await {
             Ok(response @ (Response::Done | Response::Already)) => (Phase::Ok, Some(recorded(response)), String::new()),
             Ok(response) => (Phase::Fail, Some(recorded(response)), String::new()),
             Err(error) => (Phase::Unknown, None, error.to_string()),
@@ -278,7 +266,7 @@ impl Taken {
         self.course.recorder().end(&op, phase, action(settled, why));
     }
 
-    async fn nack(self, delivery: Delivery, pause: Option<Duration>) {
+    async fn nack(self, pause: Option<Duration>) {
         let action = |settled, why| Action::Return {
             subscription: self.subscription.to_owned(),
             message: self.message.clone(),
@@ -289,8 +277,8 @@ impl Taken {
         };
         let op = self.course.recorder().invoke(&self.name, action(None, String::new()));
         let response = match pause {
-            Some(pause) => delivery.nack_after(pause, "not now").await,
-            None => delivery.nack("not now").await,
+            Some(pause) => self.delivery.nack_after(pause, "not now").await,
+            None => self.delivery.nack("not now").await,
         };
         let (phase, settled, why) = match response {
             Ok(response @ (Response::Done | Response::Already)) => (Phase::Ok, Some(recorded(response)), String::new()),
