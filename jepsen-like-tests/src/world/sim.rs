@@ -204,6 +204,13 @@ impl SimWorld {
         self.kept.lock().keys().any(|number| !present.contains(number) && !self.has_removed(*number))
     }
 
+    /// Whether a damaged replica is being rebuilt. Such a replica doesn't vote.
+    #[must_use]
+    pub fn is_rebuilding(&self) -> bool {
+        let map = self.running.cluster_map();
+        map.is_some_and(|map| map.groups().filter_map(|group| group.moving).any(|moving| moving.is_rebuild()))
+    }
+
     /// Whether a node's disk contains these bytes.
     #[must_use]
     pub fn disk_contains(&self, node: u64, needle: &[u8]) -> bool {

@@ -15,7 +15,8 @@ struct Replacement {
 
 pub(super) fn begin(world: &mut SimWorld, rng: &mut Rng) -> Result<Begun, String> {
     let node = any_node(world, rng);
-    if !world.is_complete() {
+    // A disk that is lost during a rebuild can cost a partition its majority for good (docs/design/repair.md).
+    if !world.is_complete() || world.is_rebuilding() {
         return Ok((
             Box::new(Replacement { lost: None }),
             "another disk is still to be replaced or repaired".to_owned(),
