@@ -219,6 +219,9 @@ def test_tools_configure_describe_reset_and_delete_a_share_group(cluster, kafka,
     def groups(arguments):
         return tool(kafka, "consumer.group.ShareGroupCommand", arguments)
 
+    def wait_for_output(arguments, expected):
+        eventually(lambda: re.search(expected, groups(arguments)), seconds=30)
+
     def configs(arguments):
         return tool(kafka, "ConfigCommand", f"--entity-type groups --entity-name billing {arguments}")
 
@@ -236,9 +239,13 @@ def test_tools_configure_describe_reset_and_delete_a_share_group(cluster, kafka,
     kafka.produce("invoices", [{"value": "a"}])
     assert shell("open billing invoices explicit", POLL, "accept a", "commit") == ["a:1"]
     assert "billing" in groups("--list").split()
-    assert "billing Stable" in groups("--list --state")
-    assert re.search(r"billing 127\.0\.0\.1:\d+ \(\d\) Stable 1\b", groups("--describe --group billing --state"))
-    assert re.search(r"billing \S+ /127\.0\.0\.1 shell 1 invoices:0", groups("--describe --group billing --members"))
+    # The coordinator may still move after earlier tests killed nodes. A new one knows a member from its next heartbeat.
+    for arguments, expected in [
+        ("--list --state", "billing Stable"),
+        ("--describe --group billing --state", r"billing 127\.0\.0\.1:\d+ \(\d\) Stable 1\b"),
+        ("--describe --group billing --members", r"billing \S+ /127\.0\.0\.1 shell 1 invoices:0"),
+    ]:
+        wait_for_output(arguments, expected)
     assert "not empty" in groups("--delete --group billing").lower()
     shell("close")
 
