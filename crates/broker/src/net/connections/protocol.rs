@@ -86,11 +86,12 @@ impl Guarded {
                 first?
             } else {
                 let _permit = silent.try_acquire().map_err(|_| io::ErrorKind::TimedOut)?;
-                let first = timeout(SILENT_TIME, reading).await??;
-                self.opened_at = Instant::now();
-                first
+                timeout(SILENT_TIME, reading).await??
             }
         };
+        // The time for the preface begins with the first byte. Otherwise a client that begins just before
+        // `PREFACE_TIME` would be cut off before the rest of its preface is read.
+        self.opened_at = Instant::now();
         Ok(*self.peeked.insert(first))
     }
 

@@ -103,6 +103,23 @@ async fn a_connection_without_an_http2_preface_times_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_time_for_the_preface_begins_with_the_first_byte() {
+    let tick = Duration::from_millis(1);
+    for silence in [tick, PREFACE_TIME.saturating_sub(tick), PREFACE_TIME + tick] {
+        let (mut connection, mut client) = one(LIMITS).await;
+        let silent = tokio::sync::Semaphore::new(1);
+        let sending = async {
+            tokio::time::sleep(silence).await;
+            client.write_all(&http1::PREFACE[..1]).await.unwrap();
+        };
+        let (first, ()) = tokio::join!(connection.peek(&silent), sending);
+
+        assert_eq!(first.unwrap(), http1::PREFACE[0]);
+        assert_eq!(lifetime(connection).await.0, PREFACE_TIME, "after a silence of {silence:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_idle_timeout_closes_only_connections_without_open_requests() {
     let idle = Duration::from_secs(300);
     let (connection, mut far) = one(ConnectionLimits { idle: Some(idle), ..LIMITS }).await;
