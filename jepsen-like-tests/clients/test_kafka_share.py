@@ -239,7 +239,8 @@ def test_tools_configure_describe_reset_and_delete_a_share_group(cluster, kafka,
     kafka.produce("invoices", [{"value": "a"}])
     assert shell("open billing invoices explicit", POLL, "accept a", "commit") == ["a:1"]
     assert "billing" in groups("--list").split()
-    # The coordinator may still move after earlier tests killed nodes. A new one knows a member from its next heartbeat.
+    # The coordinator may still move after earlier tests killed nodes.
+    # A new coordinator knows a member only from that member's next heartbeat.
     for arguments, expected in [
         ("--list --state", "billing Stable"),
         ("--describe --group billing --state", r"billing 127\.0\.0\.1:\d+ \(\d\) Stable 1\b"),

@@ -213,8 +213,8 @@ impl MetaMachine {
             ) => Some(Owner::Subscription(subscription.id)),
             _ => owner,
         };
-        // A deletion has already raised the version. Below `SINGLE_VERSION_DELETION_LEVEL` it is raised once more,
-        // because older nodes do so, and all nodes must compute the same version.
+        // A deletion has already raised the version. Below `SINGLE_VERSION_DELETION_LEVEL`, the version is raised
+        // once more, because older nodes do so, and all nodes must compute the same version.
         let reply = self.reply_with_version(!shares_version);
 
         let document = bytes.map(|bytes| Arc::new(Document { version: self.version, owner, bytes }));

@@ -63,8 +63,8 @@ pub(crate) enum Command {
     SendLetter,
 }
 
-/// Whether a session asks to keep its leases through a transfer of leadership. One of these sessions prefetches, and
-/// the other doesn't.
+/// Whether a session asks to keep its leases through a transfer of leadership. Sessions 1 and 2 do, so that the test
+/// covers one session that prefetches and one that doesn't.
 pub(crate) fn keeps_leases(session: SessionId) -> bool {
     session.0 <= 2
 }
