@@ -122,46 +122,6 @@ def of_kind(kind, jobs):
     return {it for it in jobs if it.startswith(kind)}
 
 
-@pytest.mark.parametrize("client", ["confluent-kafka", "java", pytest.param("spring", marks=SLOW), pytest.param("franz-go", marks=SLOW)])
-def test_workers_settle_every_record_while_a_leader_and_the_coordinator_are_killed(cluster, kafka, client, tmp_path):
-    jobs = Jobs(cluster, kafka, client)
-    command = [*WORKERS[client](tmp_path), kafka.servers, jobs.group, jobs.topic]
-    with contextlib.ExitStack() as stack:
-        for folder in [tmp_path / "first", tmp_path / "second"]:
-            folder.mkdir()
-            jobs.outputs.append(stack.enter_context(running(command, folder, os.environ)))
-
-        def both_work():
-            jobs.send([f"accept start-{len(jobs.sent) + it}" for it in range(PARTITIONS)])
-            return all(printed() for printed in jobs.outputs)
-
-        eventually(both_work)
-        jobs.wait_until_settled()
-
-        leader = kafka.partitions(jobs.topic)[0].leader
-        held = jobs.kill_during_work(leader, tmp_path / "leader")
-        assert len(jobs.deliveries()[held]) > 1, "the record's lock outlived its leader"
-        cluster.run("dev", "restart", str(leader))
-
-        killed = coordinator(kafka, jobs.group)
-        jobs.kill_during_work(killed, tmp_path / "coordinator")
-        # Each attempt ends a member, so the later ones need members that the new coordinator has admitted.
-        neighbours = [f"accept neighbour-{it}" for it in range(20)]
-        jobs.send([*neighbours[:10], "poison pill", *neighbours[10:]], partitions=1)
-        jobs.wait_until_settled()
-        cluster.run("dev", "restart", str(killed))
-
-        jobs.send(mixed("last"))
-        jobs.wait_until_settled()
-        deliveries = jobs.deliveries()
-
-    assert dead_letters(kafka, jobs.group, jobs.topic) == of_kind("reject", jobs.sent) | {"poison pill"}
-    assert set(deliveries) == jobs.sent
-    assert all(max(deliveries[it]) > 1 for it in of_kind("release", jobs.sent))
-    assert max(deliveries["poison pill"]) == DELIVERY_LIMIT
-    assert backlog(cluster, jobs.group, jobs.topic) == 0
-
-
 @pytest.fixture
 def shell(kafka):
     """A function that gives commands to `ShareShell`, and returns the words of the answers."""
@@ -219,9 +179,6 @@ def test_tools_configure_describe_reset_and_delete_a_share_group(cluster, kafka,
     def groups(arguments):
         return tool(kafka, "consumer.group.ShareGroupCommand", arguments)
 
-    def wait_for_output(arguments, expected):
-        eventually(lambda: re.search(expected, groups(arguments)), seconds=30)
-
     def configs(arguments):
         return tool(kafka, "ConfigCommand", f"--entity-type groups --entity-name billing {arguments}")
 
@@ -239,14 +196,9 @@ def test_tools_configure_describe_reset_and_delete_a_share_group(cluster, kafka,
     kafka.produce("invoices", [{"value": "a"}])
     assert shell("open billing invoices explicit", POLL, "accept a", "commit") == ["a:1"]
     assert "billing" in groups("--list").split()
-    # The coordinator may still move after earlier tests killed nodes.
-    # A new coordinator knows a member only from that member's next heartbeat.
-    for arguments, expected in [
-        ("--list --state", "billing Stable"),
-        ("--describe --group billing --state", r"billing 127\.0\.0\.1:\d+ \(\d\) Stable 1\b"),
-        ("--describe --group billing --members", r"billing \S+ /127\.0\.0\.1 shell 1 invoices:0"),
-    ]:
-        wait_for_output(arguments, expected)
+    assert "billing Stable" in groups("--list --state")
+    assert re.search(r"billing 127\.0\.0\.1:\d+ \(\d\) Stable 1\b", groups("--describe --group billing --state"))
+    assert re.search(r"billing \S+ /127\.0\.0\.1 shell 1 invoices:0", groups("--describe --group billing --members"))
     assert "not empty" in groups("--delete --group billing").lower()
     shell("close")
 
@@ -265,3 +217,45 @@ def test_tools_configure_describe_reset_and_delete_a_share_group(cluster, kafka,
     assert subscriptions() == []
     assert "successful" in groups("--delete --group billing")
     assert "billing" not in groups("--list").split()
+
+
+# This test is the last on the module's cluster, because leaders and coordinators move back to a restarted node some
+# seconds later. A coordinator that has just moved shows a share group as `Empty` until a member's next heartbeat.
+@pytest.mark.parametrize("client", ["confluent-kafka", "java", pytest.param("spring", marks=SLOW), pytest.param("franz-go", marks=SLOW)])
+def test_workers_settle_every_record_while_a_leader_and_the_coordinator_are_killed(cluster, kafka, client, tmp_path):
+    jobs = Jobs(cluster, kafka, client)
+    command = [*WORKERS[client](tmp_path), kafka.servers, jobs.group, jobs.topic]
+    with contextlib.ExitStack() as stack:
+        for folder in [tmp_path / "first", tmp_path / "second"]:
+            folder.mkdir()
+            jobs.outputs.append(stack.enter_context(running(command, folder, os.environ)))
+
+        def both_work():
+            jobs.send([f"accept start-{len(jobs.sent) + it}" for it in range(PARTITIONS)])
+            return all(printed() for printed in jobs.outputs)
+
+        eventually(both_work)
+        jobs.wait_until_settled()
+
+        leader = kafka.partitions(jobs.topic)[0].leader
+        held = jobs.kill_during_work(leader, tmp_path / "leader")
+        assert len(jobs.deliveries()[held]) > 1, "the record's lock outlived its leader"
+        cluster.run("dev", "restart", str(leader))
+
+        killed = coordinator(kafka, jobs.group)
+        jobs.kill_during_work(killed, tmp_path / "coordinator")
+        # Each attempt ends a member, so the later ones need members that the new coordinator has admitted.
+        neighbours = [f"accept neighbour-{it}" for it in range(20)]
+        jobs.send([*neighbours[:10], "poison pill", *neighbours[10:]], partitions=1)
+        jobs.wait_until_settled()
+        cluster.run("dev", "restart", str(killed))
+
+        jobs.send(mixed("last"))
+        jobs.wait_until_settled()
+        deliveries = jobs.deliveries()
+
+    assert dead_letters(kafka, jobs.group, jobs.topic) == of_kind("reject", jobs.sent) | {"poison pill"}
+    assert set(deliveries) == jobs.sent
+    assert all(max(deliveries[it]) > 1 for it in of_kind("release", jobs.sent))
+    assert max(deliveries["poison pill"]) == DELIVERY_LIMIT
+    assert backlog(cluster, jobs.group, jobs.topic) == 0
