@@ -61,7 +61,9 @@ async fn a_record_that_kills_its_consumer_is_dead_lettered_without_the_other_rec
     assert_eq!(first.take(4).await.len(), 4);
     drop(first);
 
-    let mut member = Member::join(&cluster, GROUP, "a").await;
+    // A restarted consumer has a new member id. With the old id, it could reopen the share session before the node has
+    // seen the connection close, and that session would keep the records until their locks expire.
+    let mut member = Member::join(&cluster, GROUP, "b").await;
     let mut accepted = Vec::new();
     for _ in 0..5 {
         let [record] = member.next_response().await.try_into().expect("a record comes alone");
