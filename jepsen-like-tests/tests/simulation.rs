@@ -295,7 +295,7 @@ fn regression_seeds_pass() {
     // A node learns of a commit after the others have removed the group. That must not count as a commit without a
     // majority.
     simulate(20113, &["--seconds", "180"]).assert_passed();
-    // The run must not destroy a disk while a replica is being rebuilt, because no cluster of three survives both.
+    // The run must not destroy a disk while a replica is being rebuilt, which would leave one voter of three.
     simulate(20_270_105_414, &[]).assert_passed();
 }
 
