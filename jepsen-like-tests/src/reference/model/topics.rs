@@ -38,13 +38,15 @@ impl TopicSettings {
         let max_messages = limit(change.max_messages, 1, self.max_messages);
         let age_ms = limit(change.age_minutes, MINUTE_MS, old_age_ms);
         let has_limit = max_messages.or(age_ms).is_some();
+        // A compacted topic keeps `delete` in its cleanup policy, even after its last limit is removed.
+        let allows_limits = has_limit || (self.is_compacted && !self.refuses_limits);
         Self {
             is_keyed: self.is_keyed,
             is_queue,
             is_compacted: change.compact.unwrap_or(self.is_compacted),
             is_tiered: change.tiered.unwrap_or(self.is_tiered),
             unhandled: change.unhandled.or(old_unhandled).unwrap_or(Unhandled::Report),
-            refuses_limits: change.compact.map_or(self.refuses_limits, |compacts| compacts && !has_limit),
+            refuses_limits: change.compact.map_or(self.refuses_limits, |compacts| compacts && !allows_limits),
             max_messages,
             age_ms,
             acknowledged_ms: acknowledged_ms.or(is_queue.then_some(HOUR_MS)),
