@@ -128,8 +128,9 @@ impl Run {
         let Some(subscription) = self.model.subscriptions.get(&name) else { return Ok(None) };
         let mut mismatches = Vec::new();
         compare_subscription(self, subscription, &self.driver.get_subscription(name).await?, &mut mismatches);
-        let is_progress =
-            |mismatch: &Mismatch| ["the backlog", "the count in flight"].iter().any(|it| mismatch.kind.starts_with(it));
+        // A message for which a route's filter fails is in no backlog, so only the total shows its dead letter.
+        let figures = ["the backlog", "the count in flight", "the dead-lettered total is too low"];
+        let is_progress = |mismatch: &Mismatch| figures.iter().any(|it| mismatch.kind.starts_with(it));
         Ok(mismatches.into_iter().find(|mismatch| is_progress(mismatch) && self.harmless_fault(mismatch).is_none()))
     }
 

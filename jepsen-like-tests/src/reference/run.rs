@@ -357,11 +357,11 @@ impl Run {
                 return Ok(Some(Mismatch::new("a missing post", subscription.topic, detail)));
             }
         }
-        for name in std::mem::take(&mut self.busy_subscriptions) {
+        while let Some(&name) = self.busy_subscriptions.first() {
             if let Some(mismatch) = self.compare_progress(name).await? {
-                self.busy_subscriptions.insert(name);
                 return Ok(Some(mismatch));
             }
+            self.busy_subscriptions.remove(&name);
         }
         self.unexplained_offset().await
     }
