@@ -152,3 +152,17 @@ fn the_trace_follows_routes_transactions_and_dead_letters() {
     let copy = spread.iter().find(|it| it["data"] == "d").unwrap();
     assert_eq!(traced["subscriptions"][0]["copies"][0]["message_id"], copy["message_id"], "{traced}");
 }
+
+#[test]
+fn the_trace_of_a_redriven_message_has_its_history_before_the_next_delivery() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create mails").ok();
+    cluster.line("topic create failed").ok();
+    cluster.line("subscription create senders --topic mails --dead-letter-topic failed --max-attempts 1").ok();
+    cluster.line("pub mails welcome").ok();
+    cluster.line("sub senders --count 1 --nack full").ok();
+    cluster.line("read failed --from earliest --count 1").ok();
+    cluster.line("subscription redrive senders").ok();
+    let traced = cluster.line("trace mails 0@0 -o json").ok().object();
+    assert_eq!(summary(&traced, "senders"), "delivered dead_lettered redriven → retrying");
+}

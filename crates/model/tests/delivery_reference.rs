@@ -55,7 +55,8 @@ fn check_end(world: &mut World) {
 /// Asserts that each message's trace since the last seek has the reference model's failure count and outcome.
 fn check_traces(world: &World) {
     for message in world.reference.messages.iter().filter(|it| it.position.offset() >= world.state().start()) {
-        let mut history = History::new(SUBSCRIPTION, message.position, world.state());
+        let redrives = world.partition().subscriptions().redrives().of_message(message.position);
+        let mut history = History::new(SUBSCRIPTION, message.position, world.state(), &redrives);
         world.log.iter().for_each(|command| history.follow(command));
         let events: Vec<_> =
             history.events.iter().rev().map(|(_, it)| it).take_while(|it| !matches!(it, Event::Seeked(_))).collect();

@@ -18,16 +18,16 @@ use quorate_model::{
 };
 
 const SOURCE: PartitionId = PartitionId::new(TopicId::new(1), 0);
-const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(7);
+pub(crate) const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(7);
 
 /// A partition with ten messages and one subscription, and its log.
-struct Partition {
-    machine: PartitionMachine,
+pub(crate) struct Partition {
+    pub(crate) machine: PartitionMachine,
     log: Vec<PartitionCommand>,
 }
 
 impl Partition {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut partition = Self { machine: PartitionMachine::new(SOURCE), log: Vec::new() };
         let batch = Payload::of(SOURCE, vec![Record::new(0, "", [], "input"); 10]).unwrap().0;
         partition.apply(&PartitionCommand::Append { time_ms: 0, batch });
@@ -37,13 +37,13 @@ impl Partition {
         partition
     }
 
-    fn apply(&mut self, command: &PartitionCommand) -> Reply {
+    pub(crate) fn apply(&mut self, command: &PartitionCommand) -> Reply {
         let command = PartitionCommand::decode(&command.encode()).unwrap();
         self.log.push(command.clone());
         self.machine.apply(self.log.len() as u64, command).reply
     }
 
-    fn state(&self) -> &SubscriptionState {
+    pub(crate) fn state(&self) -> &SubscriptionState {
         self.machine.subscriptions().get(SUBSCRIPTION).unwrap()
     }
 
@@ -67,7 +67,9 @@ impl Partition {
     }
 
     fn trace(&self, offset: u64) -> Vec<Event> {
-        let mut history = History::new(SUBSCRIPTION, Position::at(Offset::new(offset)), self.state());
+        let position = Position::at(Offset::new(offset));
+        let redrives = self.machine.subscriptions().redrives().of_message(position);
+        let mut history = History::new(SUBSCRIPTION, position, self.state(), &redrives);
         self.log.iter().for_each(|command| history.follow(command));
         history.events.into_iter().map(|(_, event)| event).collect()
     }
@@ -117,7 +119,7 @@ fn destination(topic: u64) -> PartitionId {
 }
 
 /// A transaction that acknowledges one message and publishes nothing.
-fn route(offset: u64) -> RouteTransaction {
+pub(crate) fn route(offset: u64) -> RouteTransaction {
     let positions = vec![Position::at(Offset::new(offset))];
     let acknowledged = Some(Acknowledged { subscription: SUBSCRIPTION, generation: 1, positions });
     let transaction = Transaction { id: offset.into(), time_ms: 5, acknowledged, batches: Vec::new() };
@@ -129,7 +131,7 @@ fn trim(from: u64, generation: u32) -> PartitionCommand {
     PartitionCommand::Account(Accounting::Trim { removed: Offset::new(from)..Offset::new(10), lost })
 }
 
-fn failed_route(offset: u64, dead_letters: bool) -> PartitionCommand {
+pub(crate) fn failed_route(offset: u64, dead_letters: bool) -> PartitionCommand {
     let failures = BTreeMap::from([(Position::at(Offset::new(offset)), "no".to_owned())]);
     PartitionCommand::TransactRoute(RouteTransaction { failures, dead_letters, ..route(offset) })
 }

@@ -37,5 +37,6 @@ mod routes;
 mod scenarios;
 mod subscription_size;
 mod topic_options;
+mod traces;
 mod transactions;
 mod transcript;

@@ -37,7 +37,7 @@ pub use exclusions::{Accounting, ExclusionCounters, Exclusions, Lost, limited_er
 pub use fate::{End, Fate, SkipReason};
 pub use outcomes::{Outcomes, OutcomesBySubscription};
 pub use quorate_types::position::{Lane, LanePosition, Position};
-pub use redrive::{Redrive, RedriveLog, RedriveMessage};
+pub use redrive::{MessageRedrives, Redrive, RedriveLog, RedriveMessage};
 pub use settled::Settled;
 pub use skip_settler::{SkipSettler, TooManyIntervals};
 pub use snapshot::{Snapshot, SubscriptionSnapshot};

@@ -1,10 +1,13 @@
 //! Message traces: the history of one message in one subscription, derived from the log entries after the message.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::subscription::{Accounting, Lane, Position, Settlement, SubscriptionState, Unmatched};
+use super::subscription::{
+    Accounting, Lane, MessageRedrives, Position, RedriveMessage, Settlement, SubscriptionState, Unmatched,
+};
 use super::{Acknowledged, RouteTransaction};
 use crate::command::PartitionCommand;
 use crate::ids::{Offset, SubscriptionId};
@@ -126,11 +129,23 @@ pub struct History {
     /// The state at the end of the log: the subscription's generation, whether the message is settled, and its number
     /// of failed attempts.
     last: (u32, bool, u32),
+    /// Whether the message has a retry at the end of the log.
+    ends_with_retry: bool,
+    /// The ids of the message's dead letters that were redriven later than this point of the log.
+    later_redrives: BTreeSet<u64>,
+    /// Whether `later_redrives` may lack some redrives, because the partition remembers only its latest ones.
+    may_lack_redrives: bool,
 }
 
 impl History {
     /// Starts a trace at the log entry that appended the message. `now` is the subscription's current state.
-    pub fn new(subscription: SubscriptionId, position: Position, now: &SubscriptionState) -> Self {
+    pub fn new(
+        subscription: SubscriptionId,
+        position: Position,
+        now: &SubscriptionState,
+        redrives: &MessageRedrives,
+    ) -> Self {
+        let own_redrives = redrives.letters.iter().filter(|(of, _)| *of == subscription);
         let attempts = now.retries().get(&position).map_or(0, |retry| retry.attempts);
         let last = (now.generation(), now.is_settled(position), attempts);
         let is_settled = now.generation() == 1 && position.offset() < now.start();
@@ -143,12 +158,24 @@ impl History {
             generation: 1,
             last_seek: None,
             last,
+            ends_with_retry: now.retries().contains_key(&position),
+            later_redrives: own_redrives.map(|(_, letter)| *letter).collect(),
+            may_lack_redrives: redrives.is_partial,
         }
     }
 
-    /// Whether the events explain the present state, so that later entries needn't be read.
-    pub fn is_complete(&self) -> bool {
+    /// Whether the events explain the present state. A redrive makes a message repeat its earlier states, so the events
+    /// must also include every redrive that the partition remembers.
+    pub fn explains_state(&self) -> bool {
         self.last == (self.generation, self.is_settled, if self.is_settled { 0 } else { self.attempts })
+            && self.later_redrives.is_empty()
+    }
+
+    /// Whether later entries needn't be read. They may hold a forgotten redrive only if the message has been a dead
+    /// letter, or if it has a retry, which a redriven message has until it is settled again.
+    pub fn is_complete(&self) -> bool {
+        let was_dead = || self.events.iter().any(|(_, event)| matches!(event, Event::DeadLettered(_)));
+        self.explains_state() && !(self.may_lack_redrives && (self.ends_with_retry || was_dead()))
     }
 
     /// Processes the next command of the log.
@@ -208,6 +235,12 @@ impl History {
         transaction.acknowledged.iter().for_each(|acked| self.commit(acked, transaction.time_ms));
 
         if !was_settled && let Some(error) = failures.get(&self.position).cloned() {
+            // `commit` ignores the transaction if the message is unsettled now, but a later redrive explains that.
+            let is_redriven = *dead_letters && !self.later_redrives.is_empty();
+            let acknowledged = transaction.acknowledged.as_ref().filter(|_| is_redriven);
+            if acknowledged.is_some_and(|it| self.accepts(it.subscription, it.generation)) {
+                self.end(Some(transaction.time_ms), Event::Committed);
+            }
             self.amend(if *dead_letters { Event::DeadLettered(error) } else { Event::Failed(error) });
         }
     }
@@ -222,12 +255,17 @@ impl History {
         }
     }
 
-    fn redrive(&mut self, messages: &[super::subscription::RedriveMessage]) {
-        let is_dead = matches!(self.events.last(), Some((_, Event::DeadLettered(_))));
-        if is_dead && messages.iter().any(|message| message.position == self.position) {
-            self.attempts = 0;
-            self.is_settled = false;
-            self.events.push((None, Event::Redriven));
+    /// The log also holds redrives that were refused or repeated. Once the partition has forgotten some of those
+    /// that it accepted, any redrive counts that finds the message dead.
+    fn redrive(&mut self, messages: &[RedriveMessage]) {
+        for message in messages.iter().filter(|message| message.position == self.position) {
+            let is_dead = matches!(self.events.last(), Some((_, Event::DeadLettered(_))));
+            let is_accepted = self.later_redrives.remove(&message.letter) || (self.may_lack_redrives && is_dead);
+            if is_accepted && self.is_settled {
+                self.attempts = 0;
+                self.is_settled = false;
+                self.events.push((None, Event::Redriven));
+            }
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_consensus::{RaftGroup, ReadError};
 use quorate_model::access::Permission;
 use quorate_model::level::TRACE_LEVEL;
-use quorate_model::partition::subscription::{Lane, LanePosition, Position};
+use quorate_model::partition::subscription::{Lane, LanePosition, MessageRedrives, Position};
 use quorate_model::partition::trace::{Event, History};
 use quorate_model::period::duration_text;
 use quorate_model::{Executed, IndexBlock, Offset, PartitionMachine, Reason, Record, SubscriptionInfo};
@@ -111,7 +111,8 @@ impl Tracer<'_> {
         let map = self.session.cluster.map.current();
         let infos = map.subscriptions_of(self.partition.id.topic);
         let present = self.group.look(|machine| {
-            let all: (Vec<_>, Vec<_>) = infos.iter().map(|info| self.present(machine, info, position)).unzip();
+            let redrives = machine.subscriptions().redrives().of_message(position);
+            let all: (Vec<_>, Vec<_>) = infos.iter().map(|it| self.present(machine, it, position, &redrives)).unzip();
             (all, machine.last_index().map_or(0, |last| last + 1), machine.commits().count() > 0)
         });
         let ((mut histories, states), end, has_commits) = present.ok_or_else(ApiError::unexpected_reply)?;
@@ -171,7 +172,13 @@ impl Tracer<'_> {
     }
 
     /// The message's state in one subscription according to the state machine, and a history that has no events yet.
-    fn present(&self, machine: &PartitionMachine, info: &SubscriptionInfo, position: Position) -> (History, State) {
+    fn present(
+        &self,
+        machine: &PartitionMachine,
+        info: &SubscriptionInfo,
+        position: Position,
+        redrives: &MessageRedrives,
+    ) -> (History, State) {
         let unbegun = machine.initial_state(info.start_of(self.partition.id.index));
         let now = machine.subscriptions().get(info.id).unwrap_or(&unbegun);
         let now_ms = self.session.cluster.env.wall_clock_ms();
@@ -194,10 +201,11 @@ impl Tracer<'_> {
                 ("waiting", format!("is number {} in line{filter}", ahead + 1))
             }
         };
-        (History::new(info.id, position, now), state)
+        (History::new(info.id, position, now, redrives), state)
     }
 
     /// Reads log entries until every history is complete. Returns the number of entries left unread at the deadline.
+    /// A search for forgotten redrives stops halfway to the deadline, which leaves time to find the message's copies.
     async fn search(
         &self,
         mut indices: Range<u64>,
@@ -210,6 +218,7 @@ impl Tracer<'_> {
         // acknowledge others at once.
         let mut appends = (!has_commits).then_some(self.offset);
         let mut free_bytes = KEPT_BYTES_MAX;
+        let halfway = Deadline::after(until.remaining() / 2);
         while !histories.iter().all(History::is_complete) {
             for command in self.group.records().commands(&mut indices, &mut appends, &self.log().1).await? {
                 for (history, commits) in histories.iter_mut().zip(&mut *commits) {
@@ -217,7 +226,8 @@ impl Tracer<'_> {
                 }
                 tokio::task::consume_budget().await;
             }
-            if indices.is_empty() || (until.expired() && !histories.iter().all(History::is_complete)) {
+            let deadline = if histories.iter().all(History::explains_state) { halfway } else { until };
+            if indices.is_empty() || (deadline.expired() && !histories.iter().all(History::is_complete)) {
                 return Ok(indices.end.saturating_sub(indices.start));
             }
         }

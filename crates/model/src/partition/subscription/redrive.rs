@@ -45,6 +45,15 @@ pub struct RedriveLog {
     latest: VecDeque<(SubscriptionId, Position, u64)>,
 }
 
+/// What a [`RedriveLog`] knows about one message.
+#[derive(Clone, Debug, Default)]
+pub struct MessageRedrives {
+    /// The subscription and the dead letter's id of each remembered redrive.
+    pub letters: Vec<(SubscriptionId, u64)>,
+    /// Whether the log has forgotten older redrives, which may include some of this message.
+    pub is_partial: bool,
+}
+
 impl RedriveMessage {
     /// Describes a message.
     pub fn new(letter: u64, position: Position, meta: MessageMeta, key: Option<KeyHash>) -> Self {
@@ -61,6 +70,13 @@ impl RedriveLog {
     /// The remembered dead letters that were redriven to a subscription.
     pub fn letters(&self, subscription: SubscriptionId) -> BTreeSet<u64> {
         self.latest.iter().filter(|(of, ..)| *of == subscription).map(|(_, _, letter)| *letter).collect()
+    }
+
+    /// The redrives of one message, over all subscriptions.
+    pub fn of_message(&self, position: Position) -> MessageRedrives {
+        let redrives = self.latest.iter().filter(|(_, at, _)| *at == position);
+        let letters = redrives.map(|(subscription, _, letter)| (*subscription, *letter)).collect();
+        MessageRedrives { letters, is_partial: self.count > self.latest.len() as u64 }
     }
 
     fn push(&mut self, subscription: SubscriptionId, message: &RedriveMessage) {

@@ -73,7 +73,7 @@ mod tests {
     use crate::partition::subscription::deliver::{
         Candidate, Credits, DeliverySettings, DispatchLimits, LeaseId, MessageMeta, Return, SessionId, WaiterId,
     };
-    use crate::partition::subscription::{KeyHash, Lane, LanePosition, Settlement, SubscriptionState};
+    use crate::partition::subscription::{KeyHash, Lane, LanePosition, MessageRedrives, Settlement, SubscriptionState};
     use crate::partition::trace::{Event, History};
     use crate::policy::RetryPolicy;
 
@@ -177,7 +177,8 @@ mod tests {
     #[test]
     fn trace_of_a_given_up_message_has_one_delivery() {
         let mut dispatcher = with_given_up_messages();
-        let mut history = History::new(SUBSCRIPTION, position(0), &SubscriptionState::new(Offset::ZERO));
+        let state = SubscriptionState::new(Offset::ZERO);
+        let mut history = History::new(SUBSCRIPTION, position(0), &state, &MessageRedrives::default());
         history.follow(&PartitionCommand::Settle(commit(&mut dispatcher)));
 
         dispatcher.set_dead_letters(0);
