@@ -53,7 +53,7 @@ pub(super) fn compare_topic(
     if topic.settings.is_queue {
         let statuses = shown.partition_status.iter().filter_map(|it| it.cleanup.as_ref()?.unhandled.as_ref());
         let removed = statuses.map(|status| status.removed_messages).sum();
-        let most = if topic.has_removed_as_log { u64::MAX } else { topic.removed_unhandled };
+        let most = if topic.has_removed_as_log { u64::MAX } else { topic.most_removed_unhandled() };
         whole.within("the count of removed unhandled jobs", topic.removed_unhandled, most, removed);
     }
 }

@@ -183,7 +183,7 @@ impl Model {
             }
         }
         for (name, topic) in &mut self.topics {
-            topic.removed_unhandled = 0;
+            topic.forget_removed_unhandled();
             for (place, message) in &mut topic.messages {
                 message.is_recorded = handled.contains_key(name);
                 message.is_handled = handled.get(name).map_or(message.is_handled, |places| places.contains(place));

@@ -208,6 +208,8 @@ pub(crate) struct Topic {
     pub(crate) deduplicates_until_ms: Option<u64>,
     /// The unhandled jobs that the topic has removed while it was a queue.
     pub(crate) removed_unhandled: u64,
+    /// Further removals that the count includes in only one order of a step and those removals.
+    pub(crate) maybe_removed_unhandled: u64,
     /// The topic has recorded its handled messages at some time.
     pub(crate) has_had_record: bool,
     /// The topic has removed messages while it was no queue, but after its first record. Its counter may include them.

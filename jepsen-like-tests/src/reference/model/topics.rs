@@ -67,6 +67,18 @@ impl TopicSettings {
     }
 }
 
+impl Topic {
+    /// The highest count of removed unhandled jobs that the broker may show.
+    pub(crate) fn most_removed_unhandled(&self) -> u64 {
+        self.removed_unhandled + self.maybe_removed_unhandled
+    }
+
+    pub(super) fn forget_removed_unhandled(&mut self) {
+        self.removed_unhandled = 0;
+        self.maybe_removed_unhandled = 0;
+    }
+}
+
 impl Model {
     pub(super) fn create_topic(&mut self, name: TopicName, is_keyed: bool, change: TopicChange) -> Outcome {
         let settings = TopicSettings::initial(is_keyed, change).changed(change);
@@ -90,6 +102,7 @@ impl Model {
             key_partitions: BTreeMap::new(),
             deduplicates_until_ms: None,
             removed_unhandled: 0,
+            maybe_removed_unhandled: 0,
             has_had_record: false,
             has_redrive_marks: false,
             has_marks_without_ends: false,
@@ -129,7 +142,8 @@ impl Model {
         let topic = self.topic_mut(name)?;
         // A topic that is no longer a queue forgets its count some time after its last job is gone.
         if topic.settings.is_queue && !settings.is_queue {
-            topic.has_removed_as_log |= std::mem::take(&mut topic.removed_unhandled) > 0;
+            topic.has_removed_as_log |= topic.most_removed_unhandled() > 0;
+            topic.forget_removed_unhandled();
         }
         topic.settings = settings;
         if added > 0 {
