@@ -74,6 +74,7 @@ fn trace(commands: &[PartitionCommand]) -> (String, usize) {
         Event::Redriven => Some("redriven"),
         Event::Seeked(_) => Some("seeked"),
         Event::Settled => Some("settled"),
+        Event::Committed => Some("committed"),
         other => panic!("unexpected: {other:?}"),
     });
     (Vec::from_iter(names).join(" "), read)
@@ -112,7 +113,23 @@ fn a_rejected_transaction_hides_no_attempt_before_a_redrive() {
 #[test]
 fn the_trace_shows_the_redrive_of_a_message_that_has_ended_again_after_a_seek() {
     let seek = PartitionCommand::Seek { subscription: SUBSCRIPTION, request: 1, to: Offset::ZERO };
-    assert_eq!(trace(&[dead(), seek, settled(2), redrive(1)]).0, "dead seeked settled redriven");
+    let mut transaction = route(0).transaction;
+    transaction.acknowledged.as_mut().unwrap().generation = 2;
+    for (end, name) in [(settled(2), "settled"), (PartitionCommand::Transact(transaction), "committed")] {
+        assert_eq!(trace(&[dead(), seek.clone(), end, redrive(1)]).0, format!("dead seeked {name} redriven"));
+    }
+}
+
+#[test]
+fn a_history_can_explain_the_state_although_its_redrive_is_purged_from_the_log() {
+    let mut partition = Partition::new();
+    for command in [dead(), redrive(1), settled(1)] {
+        partition.apply(&command);
+    }
+    let redrives = partition.machine.subscriptions().redrives().of_message(MESSAGE);
+    let mut history = History::new(SUBSCRIPTION, MESSAGE, partition.state(), &redrives);
+    history.follow(&settled(1));
+    assert_eq!((history.explains_state(), history.is_complete()), (true, false));
 }
 
 #[test]

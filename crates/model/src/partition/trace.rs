@@ -164,18 +164,27 @@ impl History {
         }
     }
 
-    /// Whether the events explain the present state. A redrive makes a message repeat its earlier states, so the events
-    /// must also include every redrive that the partition remembers.
+    /// Whether the events so far lead to the present state.
     pub fn explains_state(&self) -> bool {
         self.last == (self.generation, self.is_settled, if self.is_settled { 0 } else { self.attempts })
-            && self.later_redrives.is_empty()
     }
 
-    /// Whether later entries needn't be read. They may hold a forgotten redrive only if the message has been a dead
-    /// letter, or if it has a retry, which a redriven message has until it is settled again.
+    /// Whether later entries needn't be read. A redrive makes a message repeat its earlier states, so none may follow.
     pub fn is_complete(&self) -> bool {
+        self.explains_state() && self.later_redrives.is_empty() && !self.may_precede_forgotten_redrive()
+    }
+
+    /// A redriven message has been a dead letter, and has a retry until it is settled again.
+    fn may_precede_forgotten_redrive(&self) -> bool {
         let was_dead = || self.events.iter().any(|(_, event)| matches!(event, Event::DeadLettered(_)));
-        self.explains_state() && !(self.may_lack_redrives && (self.ends_with_retry || was_dead()))
+        self.may_lack_redrives && (self.ends_with_retry || was_dead())
+    }
+
+    /// Whether the message has a dead letter whose redrive is still to come.
+    fn awaits_redrive(&self) -> bool {
+        let events = self.events.iter().rev().map(|(_, event)| event);
+        let mut since_redrive = events.take_while(|event| **event != Event::Redriven);
+        !self.later_redrives.is_empty() && since_redrive.any(|event| matches!(event, Event::DeadLettered(_)))
     }
 
     /// Processes the next command of the log.
@@ -290,10 +299,11 @@ impl History {
 
     fn commit(&mut self, acknowledged: &Acknowledged, time_ms: u64) {
         let (last_generation, ends_settled, _) = self.last;
-        // The log doesn't record which transactions were rejected. If the message is still unsettled, this one was.
+        // The log doesn't record which transactions were rejected. If the message is still unsettled, this one was,
+        // unless a later seek or redrive has reopened the message.
         if self.accepts(acknowledged.subscription, acknowledged.generation)
             && acknowledged.positions.contains(&self.position)
-            && (ends_settled || acknowledged.generation < last_generation)
+            && (ends_settled || acknowledged.generation < last_generation || self.awaits_redrive())
         {
             self.end(Some(time_ms), Event::Committed);
         }

@@ -205,7 +205,7 @@ impl Tracer<'_> {
     }
 
     /// Reads log entries until every history is complete. Returns the number of entries left unread at the deadline.
-    /// A search for forgotten redrives stops halfway to the deadline, which leaves time to find the message's copies.
+    /// A search that lacks only redrives stops halfway to the deadline, which leaves time to find the message's copies.
     async fn search(
         &self,
         mut indices: Range<u64>,
