@@ -45,7 +45,7 @@ pub struct RedriveLog {
     latest: VecDeque<(SubscriptionId, Position, u64)>,
 }
 
-/// What a [`RedriveLog`] knows about one message.
+/// The redrives of one message that a [`RedriveLog`] remembers.
 #[derive(Clone, Debug, Default)]
 pub struct MessageRedrives {
     /// The subscription and the dead letter's id of each remembered redrive.
