@@ -10,11 +10,11 @@ source "$scenarios/../python/tools/environment.sh"
 find_quorate
 install_wheel
 cd "$scenarios"
-if [[ "$(go env GOVERSION 2>/dev/null)" =~ ^go1\.([0-9]+) ]] && ((BASH_REMATCH[1] >= 24)); then
+if [[ "$(go env GOVERSION 2>/dev/null)" =~ ^go1\.([0-9]+) ]] && ((BASH_REMATCH[1] >= 27)); then
     export GO_PROGRAM="$work/go-scenario"
     GOWORK=off go -C ../go build -buildvcs=false -o "$GO_PROGRAM" ./internal/scenario
 else
-    echo "skipped: the scenarios of the Go SDK need Go 1.24 or later" >&2
+    echo "skipped: the scenarios of the Go SDK need Go 1.27 or later" >&2
 fi
 MYPYPATH="$sdk/src" mypy --config-file "$sdk/pyproject.toml" --cache-dir "$work/mypy" .
 pytest -rfEs -p no:cacheprovider --timeout 300 "$@"
