@@ -3,57 +3,74 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class ReflectionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-    FILE_CONTAINING_SYMBOL_FIELD_NUMBER: builtins.int
-    file_containing_symbol: builtins.str
+@_typing.final
+class ReflectionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILE_CONTAINING_SYMBOL_FIELD_NUMBER: _builtins.int
+    file_containing_symbol: _builtins.str
     def __init__(
         self,
         *,
-        file_containing_symbol: builtins.str = ...,
+        file_containing_symbol: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["file_containing_symbol", b"file_containing_symbol"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_containing_symbol", b"file_containing_symbol"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReflectionRequest = ReflectionRequest
+Global___ReflectionRequest: _TypeAlias = ReflectionRequest  # noqa: Y015
 
-@typing.final
-class ReflectionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReflectionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Files(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class Files(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        FILE_DESCRIPTOR_PROTO_FIELD_NUMBER: builtins.int
-        @property
-        def file_descriptor_proto(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]: ...
+        FILE_DESCRIPTOR_PROTO_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def file_descriptor_proto(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
         def __init__(
             self,
             *,
-            file_descriptor_proto: collections.abc.Iterable[builtins.bytes] | None = ...,
+            file_descriptor_proto: _abc.Iterable[_builtins.bytes] | None = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["file_descriptor_proto", b"file_descriptor_proto"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["file_descriptor_proto", b"file_descriptor_proto"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    FILE_DESCRIPTOR_RESPONSE_FIELD_NUMBER: builtins.int
-    @property
-    def file_descriptor_response(self) -> global___ReflectionResponse.Files: ...
+    FILE_DESCRIPTOR_RESPONSE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def file_descriptor_response(self) -> Global___ReflectionResponse.Files: ...
     def __init__(
         self,
         *,
-        file_descriptor_response: global___ReflectionResponse.Files | None = ...,
+        file_descriptor_response: Global___ReflectionResponse.Files | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["file_descriptor_response", b"file_descriptor_response"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["file_descriptor_response", b"file_descriptor_response"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["file_descriptor_response", b"file_descriptor_response"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_descriptor_response", b"file_descriptor_response"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReflectionResponse = ReflectionResponse
+Global___ReflectionResponse: _TypeAlias = ReflectionResponse  # noqa: Y015

@@ -3,28 +3,28 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _AccessMode:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _AccessModeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_AccessMode.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _AccessModeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AccessMode.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     ACCESS_MODE_UNSPECIFIED: _AccessMode.ValueType  # 0
     ACCESS_MODE_OPEN: _AccessMode.ValueType  # 1
     ACCESS_MODE_OBSERVED: _AccessMode.ValueType  # 2
@@ -36,582 +36,731 @@ ACCESS_MODE_UNSPECIFIED: AccessMode.ValueType  # 0
 ACCESS_MODE_OPEN: AccessMode.ValueType  # 1
 ACCESS_MODE_OBSERVED: AccessMode.ValueType  # 2
 ACCESS_MODE_CLOSED: AccessMode.ValueType  # 3
-global___AccessMode = AccessMode
+Global___AccessMode: _TypeAlias = AccessMode  # noqa: Y015
 
-@typing.final
-class Grant(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Grant(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CALLER_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    PATTERN_FIELD_NUMBER: builtins.int
-    caller: builtins.str
-    role: builtins.str
-    pattern: builtins.str
+    CALLER_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    PATTERN_FIELD_NUMBER: _builtins.int
+    caller: _builtins.str
+    role: _builtins.str
+    pattern: _builtins.str
     def __init__(
         self,
         *,
-        caller: builtins.str = ...,
-        role: builtins.str = ...,
-        pattern: builtins.str = ...,
+        caller: _builtins.str = ...,
+        role: _builtins.str = ...,
+        pattern: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["caller", b"caller", "pattern", b"pattern", "role", b"role"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "pattern", b"pattern", "role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Grant = Grant
+Global___Grant: _TypeAlias = Grant  # noqa: Y015
 
-@typing.final
-class Key(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Key(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    FINGERPRINT_FIELD_NUMBER: builtins.int
-    CREATED_MS_FIELD_NUMBER: builtins.int
-    SCRAM_USER_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    fingerprint: builtins.str
-    created_ms: builtins.int
-    scram_user: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    CREATED_MS_FIELD_NUMBER: _builtins.int
+    SCRAM_USER_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    fingerprint: _builtins.str
+    created_ms: _builtins.int
+    scram_user: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        fingerprint: builtins.str = ...,
-        created_ms: builtins.int = ...,
-        scram_user: builtins.str = ...,
+        name: _builtins.str = ...,
+        fingerprint: _builtins.str = ...,
+        created_ms: _builtins.int = ...,
+        scram_user: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["created_ms", b"created_ms", "fingerprint", b"fingerprint", "name", b"name", "scram_user", b"scram_user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "fingerprint", b"fingerprint", "name", b"name", "scram_user", b"scram_user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Key = Key
+Global___Key: _TypeAlias = Key  # noqa: Y015
 
-@typing.final
-class GetAccessRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetAccessRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetAccessRequest = GetAccessRequest
+Global___GetAccessRequest: _TypeAlias = GetAccessRequest  # noqa: Y015
 
-@typing.final
-class GetAccessResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetAccessResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODE_FIELD_NUMBER: builtins.int
-    KEYS_FIELD_NUMBER: builtins.int
-    GRANTS_FIELD_NUMBER: builtins.int
-    AUTHORITY_FIELD_NUMBER: builtins.int
-    UNCERTIFIED_NODE_IDS_FIELD_NUMBER: builtins.int
-    QUOTAS_FIELD_NUMBER: builtins.int
-    QUOTA_USE_FIELD_NUMBER: builtins.int
-    mode: global___AccessMode.ValueType
-    authority: builtins.str
-    @property
-    def keys(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Key]: ...
-    @property
-    def grants(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Grant]: ...
-    @property
-    def uncertified_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def quotas(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Quota]: ...
-    @property
-    def quota_use(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Quota]: ...
-    def __init__(
-        self,
-        *,
-        mode: global___AccessMode.ValueType = ...,
-        keys: collections.abc.Iterable[global___Key] | None = ...,
-        grants: collections.abc.Iterable[global___Grant] | None = ...,
-        authority: builtins.str = ...,
-        uncertified_node_ids: collections.abc.Iterable[builtins.int] | None = ...,
-        quotas: collections.abc.Iterable[global___Quota] | None = ...,
-        quota_use: collections.abc.Iterable[global___Quota] | None = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["authority", b"authority", "grants", b"grants", "keys", b"keys", "mode", b"mode", "quota_use", b"quota_use", "quotas", b"quotas", "uncertified_node_ids", b"uncertified_node_ids"]) -> None: ...
-
-global___GetAccessResponse = GetAccessResponse
-
-@typing.final
-class Quota(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    SCOPE_FIELD_NUMBER: builtins.int
-    IN_BYTES_PER_SECOND_FIELD_NUMBER: builtins.int
-    OUT_BYTES_PER_SECOND_FIELD_NUMBER: builtins.int
-    REQUESTS_PER_SECOND_FIELD_NUMBER: builtins.int
-    CONNECTIONS_FIELD_NUMBER: builtins.int
-    STORAGE_BYTES_FIELD_NUMBER: builtins.int
-    TOPICS_FIELD_NUMBER: builtins.int
-    PARTITIONS_FIELD_NUMBER: builtins.int
-    SUBSCRIPTIONS_FIELD_NUMBER: builtins.int
-    SCHEMAS_FIELD_NUMBER: builtins.int
-    scope: builtins.str
-    in_bytes_per_second: builtins.int
-    out_bytes_per_second: builtins.int
-    requests_per_second: builtins.int
-    connections: builtins.int
-    storage_bytes: builtins.int
-    topics: builtins.int
-    partitions: builtins.int
-    subscriptions: builtins.int
-    schemas: builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    GRANTS_FIELD_NUMBER: _builtins.int
+    AUTHORITY_FIELD_NUMBER: _builtins.int
+    UNCERTIFIED_NODE_IDS_FIELD_NUMBER: _builtins.int
+    QUOTAS_FIELD_NUMBER: _builtins.int
+    QUOTA_USE_FIELD_NUMBER: _builtins.int
+    mode: Global___AccessMode.ValueType
+    authority: _builtins.str
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___Key]: ...
+    @_builtins.property
+    def grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Grant]: ...
+    @_builtins.property
+    def uncertified_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Quota]: ...
+    @_builtins.property
+    def quota_use(self) -> _containers.RepeatedCompositeFieldContainer[Global___Quota]: ...
     def __init__(
         self,
         *,
-        scope: builtins.str = ...,
-        in_bytes_per_second: builtins.int | None = ...,
-        out_bytes_per_second: builtins.int | None = ...,
-        requests_per_second: builtins.int | None = ...,
-        connections: builtins.int | None = ...,
-        storage_bytes: builtins.int | None = ...,
-        topics: builtins.int | None = ...,
-        partitions: builtins.int | None = ...,
-        subscriptions: builtins.int | None = ...,
-        schemas: builtins.int | None = ...,
+        mode: Global___AccessMode.ValueType = ...,
+        keys: _abc.Iterable[Global___Key] | None = ...,
+        grants: _abc.Iterable[Global___Grant] | None = ...,
+        authority: _builtins.str = ...,
+        uncertified_node_ids: _abc.Iterable[_builtins.int] | None = ...,
+        quotas: _abc.Iterable[Global___Quota] | None = ...,
+        quota_use: _abc.Iterable[Global___Quota] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_connections", b"_connections", "_in_bytes_per_second", b"_in_bytes_per_second", "_out_bytes_per_second", b"_out_bytes_per_second", "_partitions", b"_partitions", "_requests_per_second", b"_requests_per_second", "_schemas", b"_schemas", "_storage_bytes", b"_storage_bytes", "_subscriptions", b"_subscriptions", "_topics", b"_topics", "connections", b"connections", "in_bytes_per_second", b"in_bytes_per_second", "out_bytes_per_second", b"out_bytes_per_second", "partitions", b"partitions", "requests_per_second", b"requests_per_second", "schemas", b"schemas", "storage_bytes", b"storage_bytes", "subscriptions", b"subscriptions", "topics", b"topics"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_connections", b"_connections", "_in_bytes_per_second", b"_in_bytes_per_second", "_out_bytes_per_second", b"_out_bytes_per_second", "_partitions", b"_partitions", "_requests_per_second", b"_requests_per_second", "_schemas", b"_schemas", "_storage_bytes", b"_storage_bytes", "_subscriptions", b"_subscriptions", "_topics", b"_topics", "connections", b"connections", "in_bytes_per_second", b"in_bytes_per_second", "out_bytes_per_second", b"out_bytes_per_second", "partitions", b"partitions", "requests_per_second", b"requests_per_second", "schemas", b"schemas", "scope", b"scope", "storage_bytes", b"storage_bytes", "subscriptions", b"subscriptions", "topics", b"topics"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_connections", b"_connections"]) -> typing.Literal["connections"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_in_bytes_per_second", b"_in_bytes_per_second"]) -> typing.Literal["in_bytes_per_second"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_out_bytes_per_second", b"_out_bytes_per_second"]) -> typing.Literal["out_bytes_per_second"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_partitions", b"_partitions"]) -> typing.Literal["partitions"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_requests_per_second", b"_requests_per_second"]) -> typing.Literal["requests_per_second"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_schemas", b"_schemas"]) -> typing.Literal["schemas"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_storage_bytes", b"_storage_bytes"]) -> typing.Literal["storage_bytes"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_subscriptions", b"_subscriptions"]) -> typing.Literal["subscriptions"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_topics", b"_topics"]) -> typing.Literal["topics"] | None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authority", b"authority", "grants", b"grants", "keys", b"keys", "mode", b"mode", "quota_use", b"quota_use", "quotas", b"quotas", "uncertified_node_ids", b"uncertified_node_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Quota = Quota
+Global___GetAccessResponse: _TypeAlias = GetAccessResponse  # noqa: Y015
 
-@typing.final
-class SetQuotaRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Quota(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    QUOTA_FIELD_NUMBER: builtins.int
-    @property
-    def quota(self) -> global___Quota: ...
+    SCOPE_FIELD_NUMBER: _builtins.int
+    IN_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    OUT_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    REQUESTS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    CONNECTIONS_FIELD_NUMBER: _builtins.int
+    STORAGE_BYTES_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
+    SCHEMAS_FIELD_NUMBER: _builtins.int
+    scope: _builtins.str
+    in_bytes_per_second: _builtins.int
+    out_bytes_per_second: _builtins.int
+    requests_per_second: _builtins.int
+    connections: _builtins.int
+    storage_bytes: _builtins.int
+    topics: _builtins.int
+    partitions: _builtins.int
+    subscriptions: _builtins.int
+    schemas: _builtins.int
     def __init__(
         self,
         *,
-        quota: global___Quota | None = ...,
+        scope: _builtins.str = ...,
+        in_bytes_per_second: _builtins.int | None = ...,
+        out_bytes_per_second: _builtins.int | None = ...,
+        requests_per_second: _builtins.int | None = ...,
+        connections: _builtins.int | None = ...,
+        storage_bytes: _builtins.int | None = ...,
+        topics: _builtins.int | None = ...,
+        partitions: _builtins.int | None = ...,
+        subscriptions: _builtins.int | None = ...,
+        schemas: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["quota", b"quota"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["quota", b"quota"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_connections", b"_connections", "_in_bytes_per_second", b"_in_bytes_per_second", "_out_bytes_per_second", b"_out_bytes_per_second", "_partitions", b"_partitions", "_requests_per_second", b"_requests_per_second", "_schemas", b"_schemas", "_storage_bytes", b"_storage_bytes", "_subscriptions", b"_subscriptions", "_topics", b"_topics", "connections", b"connections", "in_bytes_per_second", b"in_bytes_per_second", "out_bytes_per_second", b"out_bytes_per_second", "partitions", b"partitions", "requests_per_second", b"requests_per_second", "schemas", b"schemas", "storage_bytes", b"storage_bytes", "subscriptions", b"subscriptions", "topics", b"topics"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_connections", b"_connections", "_in_bytes_per_second", b"_in_bytes_per_second", "_out_bytes_per_second", b"_out_bytes_per_second", "_partitions", b"_partitions", "_requests_per_second", b"_requests_per_second", "_schemas", b"_schemas", "_storage_bytes", b"_storage_bytes", "_subscriptions", b"_subscriptions", "_topics", b"_topics", "connections", b"connections", "in_bytes_per_second", b"in_bytes_per_second", "out_bytes_per_second", b"out_bytes_per_second", "partitions", b"partitions", "requests_per_second", b"requests_per_second", "schemas", b"schemas", "scope", b"scope", "storage_bytes", b"storage_bytes", "subscriptions", b"subscriptions", "topics", b"topics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__connections: _TypeAlias = _typing.Literal["connections"]  # noqa: Y015
+    _WhichOneofArgType__connections: _TypeAlias = _typing.Literal["_connections", b"_connections"]  # noqa: Y015
+    _WhichOneofReturnType__in_bytes_per_second: _TypeAlias = _typing.Literal["in_bytes_per_second"]  # noqa: Y015
+    _WhichOneofArgType__in_bytes_per_second: _TypeAlias = _typing.Literal["_in_bytes_per_second", b"_in_bytes_per_second"]  # noqa: Y015
+    _WhichOneofReturnType__out_bytes_per_second: _TypeAlias = _typing.Literal["out_bytes_per_second"]  # noqa: Y015
+    _WhichOneofArgType__out_bytes_per_second: _TypeAlias = _typing.Literal["_out_bytes_per_second", b"_out_bytes_per_second"]  # noqa: Y015
+    _WhichOneofReturnType__partitions: _TypeAlias = _typing.Literal["partitions"]  # noqa: Y015
+    _WhichOneofArgType__partitions: _TypeAlias = _typing.Literal["_partitions", b"_partitions"]  # noqa: Y015
+    _WhichOneofReturnType__requests_per_second: _TypeAlias = _typing.Literal["requests_per_second"]  # noqa: Y015
+    _WhichOneofArgType__requests_per_second: _TypeAlias = _typing.Literal["_requests_per_second", b"_requests_per_second"]  # noqa: Y015
+    _WhichOneofReturnType__schemas: _TypeAlias = _typing.Literal["schemas"]  # noqa: Y015
+    _WhichOneofArgType__schemas: _TypeAlias = _typing.Literal["_schemas", b"_schemas"]  # noqa: Y015
+    _WhichOneofReturnType__storage_bytes: _TypeAlias = _typing.Literal["storage_bytes"]  # noqa: Y015
+    _WhichOneofArgType__storage_bytes: _TypeAlias = _typing.Literal["_storage_bytes", b"_storage_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__subscriptions: _TypeAlias = _typing.Literal["subscriptions"]  # noqa: Y015
+    _WhichOneofArgType__subscriptions: _TypeAlias = _typing.Literal["_subscriptions", b"_subscriptions"]  # noqa: Y015
+    _WhichOneofReturnType__topics: _TypeAlias = _typing.Literal["topics"]  # noqa: Y015
+    _WhichOneofArgType__topics: _TypeAlias = _typing.Literal["_topics", b"_topics"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__connections) -> _WhichOneofReturnType__connections | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__in_bytes_per_second) -> _WhichOneofReturnType__in_bytes_per_second | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__out_bytes_per_second) -> _WhichOneofReturnType__out_bytes_per_second | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__partitions) -> _WhichOneofReturnType__partitions | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__requests_per_second) -> _WhichOneofReturnType__requests_per_second | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__schemas) -> _WhichOneofReturnType__schemas | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__storage_bytes) -> _WhichOneofReturnType__storage_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__subscriptions) -> _WhichOneofReturnType__subscriptions | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__topics) -> _WhichOneofReturnType__topics | None: ...
 
-global___SetQuotaRequest = SetQuotaRequest
+Global___Quota: _TypeAlias = Quota  # noqa: Y015
 
-@typing.final
-class SetQuotaResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SetQuotaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___SetQuotaResponse = SetQuotaResponse
-
-@typing.final
-class SetAccessModeRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    MODE_FIELD_NUMBER: builtins.int
-    mode: global___AccessMode.ValueType
-    def __init__(
-        self,
-        *,
-        mode: global___AccessMode.ValueType = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["mode", b"mode"]) -> None: ...
-
-global___SetAccessModeRequest = SetAccessModeRequest
-
-@typing.final
-class SetAccessModeResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___SetAccessModeResponse = SetAccessModeResponse
-
-@typing.final
-class CreateKeyRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    request_id: builtins.str
-    def __init__(
-        self,
-        *,
-        name: builtins.str = ...,
-        request_id: builtins.str = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "request_id", b"request_id"]) -> None: ...
-
-global___CreateKeyRequest = CreateKeyRequest
-
-@typing.final
-class CreateKeyResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    secret: builtins.str
-    @property
-    def key(self) -> global___Key: ...
+    QUOTA_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def quota(self) -> Global___Quota: ...
     def __init__(
         self,
         *,
-        key: global___Key | None = ...,
-        secret: builtins.str = ...,
+        quota: Global___Quota | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["key", b"key"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "secret", b"secret"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CreateKeyResponse = CreateKeyResponse
+Global___SetQuotaRequest: _TypeAlias = SetQuotaRequest  # noqa: Y015
 
-@typing.final
-class SetPasswordRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SetQuotaResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    PASSWORD_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    user: builtins.str
-    password: builtins.str
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetQuotaResponse: _TypeAlias = SetQuotaResponse  # noqa: Y015
+
+@_typing.final
+class SetAccessModeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODE_FIELD_NUMBER: _builtins.int
+    mode: Global___AccessMode.ValueType
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        user: builtins.str = ...,
-        password: builtins.str = ...,
+        mode: Global___AccessMode.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "password", b"password", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mode", b"mode"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetPasswordRequest = SetPasswordRequest
+Global___SetAccessModeRequest: _TypeAlias = SetAccessModeRequest  # noqa: Y015
 
-@typing.final
-class SetPasswordResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SetAccessModeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    @property
-    def key(self) -> global___Key: ...
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetAccessModeResponse: _TypeAlias = SetAccessModeResponse  # noqa: Y015
+
+@_typing.final
+class CreateKeyRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    request_id: _builtins.str
     def __init__(
         self,
         *,
-        key: global___Key | None = ...,
+        name: _builtins.str = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["key", b"key"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetPasswordResponse = SetPasswordResponse
+Global___CreateKeyRequest: _TypeAlias = CreateKeyRequest  # noqa: Y015
 
-@typing.final
-class RevokeKeyRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CreateKeyResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    FINGERPRINT_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    fingerprint: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    secret: _builtins.str
+    @_builtins.property
+    def key(self) -> Global___Key: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        fingerprint: builtins.str = ...,
+        key: Global___Key | None = ...,
+        secret: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["fingerprint", b"fingerprint", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "secret", b"secret"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RevokeKeyRequest = RevokeKeyRequest
+Global___CreateKeyResponse: _TypeAlias = CreateKeyResponse  # noqa: Y015
 
-@typing.final
-class RevokeKeyResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SetPasswordRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___RevokeKeyResponse = RevokeKeyResponse
-
-@typing.final
-class GrantRoleRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    GRANT_FIELD_NUMBER: builtins.int
-    @property
-    def grant(self) -> global___Grant: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    user: _builtins.str
+    password: _builtins.str
     def __init__(
         self,
         *,
-        grant: global___Grant | None = ...,
+        name: _builtins.str = ...,
+        user: _builtins.str = ...,
+        password: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["grant", b"grant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["grant", b"grant"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "password", b"password", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GrantRoleRequest = GrantRoleRequest
+Global___SetPasswordRequest: _TypeAlias = SetPasswordRequest  # noqa: Y015
 
-@typing.final
-class GrantRoleResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SetPasswordResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___GrantRoleResponse = GrantRoleResponse
-
-@typing.final
-class RevokeRoleRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    CALLER_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    PATTERN_FIELD_NUMBER: builtins.int
-    caller: builtins.str
-    role: builtins.str
-    pattern: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def key(self) -> Global___Key: ...
     def __init__(
         self,
         *,
-        caller: builtins.str = ...,
-        role: builtins.str = ...,
-        pattern: builtins.str = ...,
+        key: Global___Key | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["caller", b"caller", "pattern", b"pattern", "role", b"role"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RevokeRoleRequest = RevokeRoleRequest
+Global___SetPasswordResponse: _TypeAlias = SetPasswordResponse  # noqa: Y015
 
-@typing.final
-class RevokeRoleResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RevokeKeyRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___RevokeRoleResponse = RevokeRoleResponse
-
-@typing.final
-class CreateInvitationRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    VALID_MS_FIELD_NUMBER: builtins.int
-    valid_ms: builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    fingerprint: _builtins.str
     def __init__(
         self,
         *,
-        valid_ms: builtins.int = ...,
+        name: _builtins.str = ...,
+        fingerprint: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["valid_ms", b"valid_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CreateInvitationRequest = CreateInvitationRequest
+Global___RevokeKeyRequest: _TypeAlias = RevokeKeyRequest  # noqa: Y015
 
-@typing.final
-class CreateInvitationResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RevokeKeyResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    INVITATION_FIELD_NUMBER: builtins.int
-    invitation: builtins.str
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevokeKeyResponse: _TypeAlias = RevokeKeyResponse  # noqa: Y015
+
+@_typing.final
+class GrantRoleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GRANT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def grant(self) -> Global___Grant: ...
     def __init__(
         self,
         *,
-        invitation: builtins.str = ...,
+        grant: Global___Grant | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["invitation", b"invitation"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CreateInvitationResponse = CreateInvitationResponse
+Global___GrantRoleRequest: _TypeAlias = GrantRoleRequest  # noqa: Y015
 
-@typing.final
-class RotateAuthorityRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GrantRoleResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FINISH_FIELD_NUMBER: builtins.int
-    finish: builtins.bool
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GrantRoleResponse: _TypeAlias = GrantRoleResponse  # noqa: Y015
+
+@_typing.final
+class RevokeRoleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CALLER_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    PATTERN_FIELD_NUMBER: _builtins.int
+    caller: _builtins.str
+    role: _builtins.str
+    pattern: _builtins.str
     def __init__(
         self,
         *,
-        finish: builtins.bool = ...,
+        caller: _builtins.str = ...,
+        role: _builtins.str = ...,
+        pattern: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["finish", b"finish"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "pattern", b"pattern", "role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RotateAuthorityRequest = RotateAuthorityRequest
+Global___RevokeRoleRequest: _TypeAlias = RevokeRoleRequest  # noqa: Y015
 
-@typing.final
-class RotateAuthorityResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RevokeRoleResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AUTHORITY_FIELD_NUMBER: builtins.int
-    authority: builtins.str
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevokeRoleResponse: _TypeAlias = RevokeRoleResponse  # noqa: Y015
+
+@_typing.final
+class CreateInvitationRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VALID_MS_FIELD_NUMBER: _builtins.int
+    valid_ms: _builtins.int
     def __init__(
         self,
         *,
-        authority: builtins.str = ...,
+        valid_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["authority", b"authority"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["valid_ms", b"valid_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RotateAuthorityResponse = RotateAuthorityResponse
+Global___CreateInvitationRequest: _TypeAlias = CreateInvitationRequest  # noqa: Y015
 
-@typing.final
-class RestrictPushSecretsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CreateInvitationResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___RestrictPushSecretsRequest = RestrictPushSecretsRequest
-
-@typing.final
-class RestrictPushSecretsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___RestrictPushSecretsResponse = RestrictPushSecretsResponse
-
-@typing.final
-class WhoAmIRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___WhoAmIRequest = WhoAmIRequest
-
-@typing.final
-class WhoAmIResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    CALLER_FIELD_NUMBER: builtins.int
-    MODE_FIELD_NUMBER: builtins.int
-    GRANTS_FIELD_NUMBER: builtins.int
-    caller: builtins.str
-    mode: global___AccessMode.ValueType
-    @property
-    def grants(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Grant]: ...
+    INVITATION_FIELD_NUMBER: _builtins.int
+    invitation: _builtins.str
     def __init__(
         self,
         *,
-        caller: builtins.str = ...,
-        mode: global___AccessMode.ValueType = ...,
-        grants: collections.abc.Iterable[global___Grant] | None = ...,
+        invitation: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["caller", b"caller", "grants", b"grants", "mode", b"mode"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["invitation", b"invitation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WhoAmIResponse = WhoAmIResponse
+Global___CreateInvitationResponse: _TypeAlias = CreateInvitationResponse  # noqa: Y015
 
-@typing.final
-class TestPermissionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RotateAuthorityRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CALLER_FIELD_NUMBER: builtins.int
-    PERMISSION_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    caller: builtins.str
-    permission: builtins.str
-    name: builtins.str
+    FINISH_FIELD_NUMBER: _builtins.int
+    finish: _builtins.bool
     def __init__(
         self,
         *,
-        caller: builtins.str = ...,
-        permission: builtins.str = ...,
-        name: builtins.str = ...,
+        finish: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["caller", b"caller", "name", b"name", "permission", b"permission"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finish", b"finish"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TestPermissionRequest = TestPermissionRequest
+Global___RotateAuthorityRequest: _TypeAlias = RotateAuthorityRequest  # noqa: Y015
 
-@typing.final
-class TestPermissionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RotateAuthorityResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ALLOWED_BY_FIELD_NUMBER: builtins.int
-    @property
-    def allowed_by(self) -> global___Grant: ...
+    AUTHORITY_FIELD_NUMBER: _builtins.int
+    authority: _builtins.str
     def __init__(
         self,
         *,
-        allowed_by: global___Grant | None = ...,
+        authority: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["allowed_by", b"allowed_by"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allowed_by", b"allowed_by"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authority", b"authority"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TestPermissionResponse = TestPermissionResponse
+Global___RotateAuthorityResponse: _TypeAlias = RotateAuthorityResponse  # noqa: Y015
 
-@typing.final
-class ListRefusalsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RestrictPushSecretsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListRefusalsRequest = ListRefusalsRequest
+Global___RestrictPushSecretsRequest: _TypeAlias = RestrictPushSecretsRequest  # noqa: Y015
 
-@typing.final
-class ListRefusalsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RestrictPushSecretsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REFUSALS_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_NODE_IDS_FIELD_NUMBER: builtins.int
-    @property
-    def refusals(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Refusal]: ...
-    @property
-    def unavailable_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestrictPushSecretsResponse: _TypeAlias = RestrictPushSecretsResponse  # noqa: Y015
+
+@_typing.final
+class WhoAmIRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WhoAmIRequest: _TypeAlias = WhoAmIRequest  # noqa: Y015
+
+@_typing.final
+class WhoAmIResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CALLER_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    GRANTS_FIELD_NUMBER: _builtins.int
+    caller: _builtins.str
+    mode: Global___AccessMode.ValueType
+    @_builtins.property
+    def grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Grant]: ...
     def __init__(
         self,
         *,
-        refusals: collections.abc.Iterable[global___Refusal] | None = ...,
-        unavailable_node_ids: collections.abc.Iterable[builtins.int] | None = ...,
+        caller: _builtins.str = ...,
+        mode: Global___AccessMode.ValueType = ...,
+        grants: _abc.Iterable[Global___Grant] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["refusals", b"refusals", "unavailable_node_ids", b"unavailable_node_ids"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "grants", b"grants", "mode", b"mode"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListRefusalsResponse = ListRefusalsResponse
+Global___WhoAmIResponse: _TypeAlias = WhoAmIResponse  # noqa: Y015
 
-@typing.final
-class Refusal(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TestPermissionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CALLER_FIELD_NUMBER: builtins.int
-    PERMISSION_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    COUNT_FIELD_NUMBER: builtins.int
-    LAST_MS_FIELD_NUMBER: builtins.int
-    caller: builtins.str
-    permission: builtins.str
-    name: builtins.str
-    address: builtins.str
-    count: builtins.int
-    last_ms: builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
+    PERMISSION_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    caller: _builtins.str
+    permission: _builtins.str
+    name: _builtins.str
     def __init__(
         self,
         *,
-        caller: builtins.str = ...,
-        permission: builtins.str = ...,
-        name: builtins.str = ...,
-        address: builtins.str = ...,
-        count: builtins.int = ...,
-        last_ms: builtins.int = ...,
+        caller: _builtins.str = ...,
+        permission: _builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "caller", b"caller", "count", b"count", "last_ms", b"last_ms", "name", b"name", "permission", b"permission"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "name", b"name", "permission", b"permission"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Refusal = Refusal
+Global___TestPermissionRequest: _TypeAlias = TestPermissionRequest  # noqa: Y015
+
+@_typing.final
+class TestPermissionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALLOWED_BY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def allowed_by(self) -> Global___Grant: ...
+    def __init__(
+        self,
+        *,
+        allowed_by: Global___Grant | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["allowed_by", b"allowed_by"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed_by", b"allowed_by"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TestPermissionResponse: _TypeAlias = TestPermissionResponse  # noqa: Y015
+
+@_typing.final
+class ListRefusalsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRefusalsRequest: _TypeAlias = ListRefusalsRequest  # noqa: Y015
+
+@_typing.final
+class ListRefusalsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFUSALS_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_NODE_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Refusal]: ...
+    @_builtins.property
+    def unavailable_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        refusals: _abc.Iterable[Global___Refusal] | None = ...,
+        unavailable_node_ids: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["refusals", b"refusals", "unavailable_node_ids", b"unavailable_node_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRefusalsResponse: _TypeAlias = ListRefusalsResponse  # noqa: Y015
+
+@_typing.final
+class Refusal(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CALLER_FIELD_NUMBER: _builtins.int
+    PERMISSION_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    LAST_MS_FIELD_NUMBER: _builtins.int
+    caller: _builtins.str
+    permission: _builtins.str
+    name: _builtins.str
+    address: _builtins.str
+    count: _builtins.int
+    last_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        caller: _builtins.str = ...,
+        permission: _builtins.str = ...,
+        name: _builtins.str = ...,
+        address: _builtins.str = ...,
+        count: _builtins.int = ...,
+        last_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "caller", b"caller", "count", b"count", "last_ms", b"last_ms", "name", b"name", "permission", b"permission"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Refusal: _TypeAlias = Refusal  # noqa: Y015

@@ -3,793 +3,928 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class ExportMetadataRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-    WITH_ACCESS_FIELD_NUMBER: builtins.int
-    WITH_CA_FIELD_NUMBER: builtins.int
-    READS_OWNERS_FIELD_NUMBER: builtins.int
-    READS_PASSWORDS_FIELD_NUMBER: builtins.int
-    with_access: builtins.bool
-    with_ca: builtins.bool
-    reads_owners: builtins.bool
-    reads_passwords: builtins.bool
+@_typing.final
+class ExportMetadataRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WITH_ACCESS_FIELD_NUMBER: _builtins.int
+    WITH_CA_FIELD_NUMBER: _builtins.int
+    READS_OWNERS_FIELD_NUMBER: _builtins.int
+    READS_PASSWORDS_FIELD_NUMBER: _builtins.int
+    with_access: _builtins.bool
+    with_ca: _builtins.bool
+    reads_owners: _builtins.bool
+    reads_passwords: _builtins.bool
     def __init__(
         self,
         *,
-        with_access: builtins.bool = ...,
-        with_ca: builtins.bool = ...,
-        reads_owners: builtins.bool = ...,
-        reads_passwords: builtins.bool = ...,
+        with_access: _builtins.bool = ...,
+        with_ca: _builtins.bool = ...,
+        reads_owners: _builtins.bool = ...,
+        reads_passwords: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["reads_owners", b"reads_owners", "reads_passwords", b"reads_passwords", "with_access", b"with_access", "with_ca", b"with_ca"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reads_owners", b"reads_owners", "reads_passwords", b"reads_passwords", "with_access", b"with_access", "with_ca", b"with_ca"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExportMetadataRequest = ExportMetadataRequest
+Global___ExportMetadataRequest: _TypeAlias = ExportMetadataRequest  # noqa: Y015
 
-@typing.final
-class ExportMetadataResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExportMetadataResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_MAP_FIELD_NUMBER: builtins.int
-    TIME_MS_FIELD_NUMBER: builtins.int
-    HAS_ACCESS_FIELD_NUMBER: builtins.int
-    CA_FIELD_NUMBER: builtins.int
-    DEDUPLICATION_WINDOWS_FIELD_NUMBER: builtins.int
-    DELIVERY_CONTROLS_FIELD_NUMBER: builtins.int
-    KAFKA_TOPICS_FIELD_NUMBER: builtins.int
-    SUBSCRIPTION_SETTINGS_FIELD_NUMBER: builtins.int
-    OWNERS_FIELD_NUMBER: builtins.int
-    HAS_BLOB_STORE_FIELD_NUMBER: builtins.int
-    CLEANUP_SETTINGS_FIELD_NUMBER: builtins.int
-    HIDDEN_PUSH_SECRETS_FIELD_NUMBER: builtins.int
-    LEVEL_5_SETTINGS_FIELD_NUMBER: builtins.int
-    LATER_SETTINGS_FIELD_NUMBER: builtins.int
-    cluster_map: builtins.bytes
-    time_ms: builtins.int
-    has_access: builtins.bool
-    delivery_controls: builtins.bytes
-    kafka_topics: builtins.bytes
-    subscription_settings: builtins.bytes
-    owners: builtins.bytes
-    has_blob_store: builtins.bool
-    cleanup_settings: builtins.bytes
-    level_5_settings: builtins.bytes
-    later_settings: builtins.bytes
-    @property
-    def ca(self) -> global___CertificateAuthority: ...
-    @property
-    def deduplication_windows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedWindow]: ...
-    @property
-    def hidden_push_secrets(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    CLUSTER_MAP_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    HAS_ACCESS_FIELD_NUMBER: _builtins.int
+    CA_FIELD_NUMBER: _builtins.int
+    DEDUPLICATION_WINDOWS_FIELD_NUMBER: _builtins.int
+    DELIVERY_CONTROLS_FIELD_NUMBER: _builtins.int
+    KAFKA_TOPICS_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_SETTINGS_FIELD_NUMBER: _builtins.int
+    OWNERS_FIELD_NUMBER: _builtins.int
+    HAS_BLOB_STORE_FIELD_NUMBER: _builtins.int
+    CLEANUP_SETTINGS_FIELD_NUMBER: _builtins.int
+    HIDDEN_PUSH_SECRETS_FIELD_NUMBER: _builtins.int
+    LEVEL_5_SETTINGS_FIELD_NUMBER: _builtins.int
+    LATER_SETTINGS_FIELD_NUMBER: _builtins.int
+    cluster_map: _builtins.bytes
+    time_ms: _builtins.int
+    has_access: _builtins.bool
+    delivery_controls: _builtins.bytes
+    kafka_topics: _builtins.bytes
+    subscription_settings: _builtins.bytes
+    owners: _builtins.bytes
+    has_blob_store: _builtins.bool
+    cleanup_settings: _builtins.bytes
+    level_5_settings: _builtins.bytes
+    later_settings: _builtins.bytes
+    @_builtins.property
+    def ca(self) -> Global___CertificateAuthority: ...
+    @_builtins.property
+    def deduplication_windows(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExportedWindow]: ...
+    @_builtins.property
+    def hidden_push_secrets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        cluster_map: builtins.bytes = ...,
-        time_ms: builtins.int = ...,
-        has_access: builtins.bool = ...,
-        ca: global___CertificateAuthority | None = ...,
-        deduplication_windows: collections.abc.Iterable[global___ExportedWindow] | None = ...,
-        delivery_controls: builtins.bytes = ...,
-        kafka_topics: builtins.bytes = ...,
-        subscription_settings: builtins.bytes = ...,
-        owners: builtins.bytes = ...,
-        has_blob_store: builtins.bool | None = ...,
-        cleanup_settings: builtins.bytes = ...,
-        hidden_push_secrets: collections.abc.Iterable[builtins.str] | None = ...,
-        level_5_settings: builtins.bytes = ...,
-        later_settings: builtins.bytes = ...,
+        cluster_map: _builtins.bytes = ...,
+        time_ms: _builtins.int = ...,
+        has_access: _builtins.bool = ...,
+        ca: Global___CertificateAuthority | None = ...,
+        deduplication_windows: _abc.Iterable[Global___ExportedWindow] | None = ...,
+        delivery_controls: _builtins.bytes = ...,
+        kafka_topics: _builtins.bytes = ...,
+        subscription_settings: _builtins.bytes = ...,
+        owners: _builtins.bytes = ...,
+        has_blob_store: _builtins.bool | None = ...,
+        cleanup_settings: _builtins.bytes = ...,
+        hidden_push_secrets: _abc.Iterable[_builtins.str] | None = ...,
+        level_5_settings: _builtins.bytes = ...,
+        later_settings: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "has_blob_store", b"has_blob_store"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "cleanup_settings", b"cleanup_settings", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "has_blob_store", b"has_blob_store", "hidden_push_secrets", b"hidden_push_secrets", "kafka_topics", b"kafka_topics", "later_settings", b"later_settings", "level_5_settings", b"level_5_settings", "owners", b"owners", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_has_blob_store", b"_has_blob_store"]) -> typing.Literal["has_blob_store"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "has_blob_store", b"has_blob_store"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "cleanup_settings", b"cleanup_settings", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "has_blob_store", b"has_blob_store", "hidden_push_secrets", b"hidden_push_secrets", "kafka_topics", b"kafka_topics", "later_settings", b"later_settings", "level_5_settings", b"level_5_settings", "owners", b"owners", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__has_blob_store: _TypeAlias = _typing.Literal["has_blob_store"]  # noqa: Y015
+    _WhichOneofArgType__has_blob_store: _TypeAlias = _typing.Literal["_has_blob_store", b"_has_blob_store"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__has_blob_store) -> _WhichOneofReturnType__has_blob_store | None: ...
 
-global___ExportMetadataResponse = ExportMetadataResponse
+Global___ExportMetadataResponse: _TypeAlias = ExportMetadataResponse  # noqa: Y015
 
-@typing.final
-class ExportedWindow(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExportedWindow(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_ID_FIELD_NUMBER: builtins.int
-    WINDOW_MS_FIELD_NUMBER: builtins.int
-    topic_id: builtins.int
-    window_ms: builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    WINDOW_MS_FIELD_NUMBER: _builtins.int
+    topic_id: _builtins.int
+    window_ms: _builtins.int
     def __init__(
         self,
         *,
-        topic_id: builtins.int = ...,
-        window_ms: builtins.int = ...,
+        topic_id: _builtins.int = ...,
+        window_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["topic_id", b"topic_id", "window_ms", b"window_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["topic_id", b"topic_id", "window_ms", b"window_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExportedWindow = ExportedWindow
+Global___ExportedWindow: _TypeAlias = ExportedWindow  # noqa: Y015
 
-@typing.final
-class CertificateAuthority(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CertificateAuthority(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CERTIFICATE_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    certificate: builtins.bytes
-    key: builtins.bytes
+    CERTIFICATE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    certificate: _builtins.bytes
+    key: _builtins.bytes
     def __init__(
         self,
         *,
-        certificate: builtins.bytes = ...,
-        key: builtins.bytes = ...,
+        certificate: _builtins.bytes = ...,
+        key: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["certificate", b"certificate", "key", b"key"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CertificateAuthority = CertificateAuthority
+Global___CertificateAuthority: _TypeAlias = CertificateAuthority  # noqa: Y015
 
-@typing.final
-class ExportPartitionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExportPartitionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_ID_FIELD_NUMBER: builtins.int
-    FROM_OFFSET_FIELD_NUMBER: builtins.int
-    RELEASED_MS_FIELD_NUMBER: builtins.int
-    POSITIONS_FIELD_NUMBER: builtins.int
-    READS_KAFKA_BATCHES_FIELD_NUMBER: builtins.int
-    READS_GAPS_FIELD_NUMBER: builtins.int
-    UNCOMMITTED_FIELD_NUMBER: builtins.int
-    READS_BLOCKS_FIELD_NUMBER: builtins.int
-    SEEN_COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
-    READS_JOBS_FIELD_NUMBER: builtins.int
-    COPY_ID_FIELD_NUMBER: builtins.int
-    HOLDS_NOTHING_FIELD_NUMBER: builtins.int
-    READS_SCHEDULE_DETAILS_FIELD_NUMBER: builtins.int
-    group_id: builtins.int
-    from_offset: builtins.int
-    released_ms: builtins.int
-    positions: builtins.bool
-    reads_kafka_batches: builtins.bool
-    reads_gaps: builtins.bool
-    uncommitted: builtins.bool
-    reads_blocks: builtins.bool
-    seen_compacted_offset: builtins.int
-    reads_jobs: builtins.bool
-    copy_id: builtins.int
-    holds_nothing: builtins.bool
-    reads_schedule_details: builtins.bool
+    GROUP_ID_FIELD_NUMBER: _builtins.int
+    FROM_OFFSET_FIELD_NUMBER: _builtins.int
+    RELEASED_MS_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    READS_KAFKA_BATCHES_FIELD_NUMBER: _builtins.int
+    READS_GAPS_FIELD_NUMBER: _builtins.int
+    UNCOMMITTED_FIELD_NUMBER: _builtins.int
+    READS_BLOCKS_FIELD_NUMBER: _builtins.int
+    SEEN_COMPACTED_OFFSET_FIELD_NUMBER: _builtins.int
+    READS_JOBS_FIELD_NUMBER: _builtins.int
+    COPY_ID_FIELD_NUMBER: _builtins.int
+    HOLDS_NOTHING_FIELD_NUMBER: _builtins.int
+    READS_SCHEDULE_DETAILS_FIELD_NUMBER: _builtins.int
+    group_id: _builtins.int
+    from_offset: _builtins.int
+    released_ms: _builtins.int
+    positions: _builtins.bool
+    reads_kafka_batches: _builtins.bool
+    reads_gaps: _builtins.bool
+    uncommitted: _builtins.bool
+    reads_blocks: _builtins.bool
+    seen_compacted_offset: _builtins.int
+    reads_jobs: _builtins.bool
+    copy_id: _builtins.int
+    holds_nothing: _builtins.bool
+    reads_schedule_details: _builtins.bool
     def __init__(
         self,
         *,
-        group_id: builtins.int = ...,
-        from_offset: builtins.int | None = ...,
-        released_ms: builtins.int = ...,
-        positions: builtins.bool = ...,
-        reads_kafka_batches: builtins.bool = ...,
-        reads_gaps: builtins.bool = ...,
-        uncommitted: builtins.bool = ...,
-        reads_blocks: builtins.bool = ...,
-        seen_compacted_offset: builtins.int = ...,
-        reads_jobs: builtins.bool = ...,
-        copy_id: builtins.int = ...,
-        holds_nothing: builtins.bool = ...,
-        reads_schedule_details: builtins.bool = ...,
+        group_id: _builtins.int = ...,
+        from_offset: _builtins.int | None = ...,
+        released_ms: _builtins.int = ...,
+        positions: _builtins.bool = ...,
+        reads_kafka_batches: _builtins.bool = ...,
+        reads_gaps: _builtins.bool = ...,
+        uncommitted: _builtins.bool = ...,
+        reads_blocks: _builtins.bool = ...,
+        seen_compacted_offset: _builtins.int = ...,
+        reads_jobs: _builtins.bool = ...,
+        copy_id: _builtins.int = ...,
+        holds_nothing: _builtins.bool = ...,
+        reads_schedule_details: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_from_offset", b"_from_offset", "copy_id", b"copy_id", "from_offset", b"from_offset", "group_id", b"group_id", "holds_nothing", b"holds_nothing", "positions", b"positions", "reads_blocks", b"reads_blocks", "reads_gaps", b"reads_gaps", "reads_jobs", b"reads_jobs", "reads_kafka_batches", b"reads_kafka_batches", "reads_schedule_details", b"reads_schedule_details", "released_ms", b"released_ms", "seen_compacted_offset", b"seen_compacted_offset", "uncommitted", b"uncommitted"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_from_offset", b"_from_offset"]) -> typing.Literal["from_offset"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_from_offset", b"_from_offset", "copy_id", b"copy_id", "from_offset", b"from_offset", "group_id", b"group_id", "holds_nothing", b"holds_nothing", "positions", b"positions", "reads_blocks", b"reads_blocks", "reads_gaps", b"reads_gaps", "reads_jobs", b"reads_jobs", "reads_kafka_batches", b"reads_kafka_batches", "reads_schedule_details", b"reads_schedule_details", "released_ms", b"released_ms", "seen_compacted_offset", b"seen_compacted_offset", "uncommitted", b"uncommitted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__from_offset: _TypeAlias = _typing.Literal["from_offset"]  # noqa: Y015
+    _WhichOneofArgType__from_offset: _TypeAlias = _typing.Literal["_from_offset", b"_from_offset"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__from_offset) -> _WhichOneofReturnType__from_offset | None: ...
 
-global___ExportPartitionRequest = ExportPartitionRequest
+Global___ExportPartitionRequest: _TypeAlias = ExportPartitionRequest  # noqa: Y015
 
-@typing.final
-class ExportPartitionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExportPartitionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LOG_START_OFFSET_FIELD_NUMBER: builtins.int
-    END_OFFSET_FIELD_NUMBER: builtins.int
-    TIME_MS_FIELD_NUMBER: builtins.int
-    RELEASED_MS_FIELD_NUMBER: builtins.int
-    BATCHES_FIELD_NUMBER: builtins.int
-    POSITIONS_FIELD_NUMBER: builtins.int
-    FINISHED_FIELD_NUMBER: builtins.int
-    UNCOMMITTED_END_OFFSET_FIELD_NUMBER: builtins.int
-    APPEND_OFFSET_FIELD_NUMBER: builtins.int
-    REMOVED_BEFORE_OFFSET_FIELD_NUMBER: builtins.int
-    OPEN_TRANSACTIONS_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
-    FREEING_ROUNDS_FIELD_NUMBER: builtins.int
-    SOURCE_FIELD_NUMBER: builtins.int
-    IS_QUEUE_FIELD_NUMBER: builtins.int
-    NEEDED_OFFSET_FIELD_NUMBER: builtins.int
-    UNSETTLED_OFFSET_FIELD_NUMBER: builtins.int
-    DELETIONS_FIELD_NUMBER: builtins.int
-    ERASURE_FIELD_NUMBER: builtins.int
-    TOMBSTONE_FLOOR_FIELD_NUMBER: builtins.int
-    HAS_SENT_FIELD_NUMBER: builtins.int
-    TRANSACTION_TOPIC_IDS_FIELD_NUMBER: builtins.int
-    REPLACEMENT_FIELD_NUMBER: builtins.int
-    COMPACTING_OFFSET_FIELD_NUMBER: builtins.int
-    VERIFIED_OFFSET_FIELD_NUMBER: builtins.int
-    ERASURE_LEFT_VALUES_FIELD_NUMBER: builtins.int
-    log_start_offset: builtins.int
-    end_offset: builtins.int
-    time_ms: builtins.int
-    released_ms: builtins.int
-    positions: builtins.bytes
-    finished: builtins.bool
-    uncommitted_end_offset: builtins.int
-    append_offset: builtins.int
-    removed_before_offset: builtins.int
-    generation: builtins.int
-    compacted_offset: builtins.int
-    freeing_rounds: builtins.int
-    is_queue: builtins.bool
-    needed_offset: builtins.int
-    unsettled_offset: builtins.int
-    deletions: builtins.int
-    erasure: builtins.int
-    tombstone_floor: builtins.int
-    has_sent: builtins.bool
-    compacting_offset: builtins.int
-    verified_offset: builtins.int
-    erasure_left_values: builtins.bool
-    @property
-    def batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedBatch]: ...
-    @property
-    def open_transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedRange]: ...
-    @property
-    def source(self) -> global___SourceMarks: ...
-    @property
-    def transaction_topic_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def replacement(self) -> global___Replacement: ...
+    LOG_START_OFFSET_FIELD_NUMBER: _builtins.int
+    END_OFFSET_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    RELEASED_MS_FIELD_NUMBER: _builtins.int
+    BATCHES_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    FINISHED_FIELD_NUMBER: _builtins.int
+    UNCOMMITTED_END_OFFSET_FIELD_NUMBER: _builtins.int
+    APPEND_OFFSET_FIELD_NUMBER: _builtins.int
+    REMOVED_BEFORE_OFFSET_FIELD_NUMBER: _builtins.int
+    OPEN_TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    COMPACTED_OFFSET_FIELD_NUMBER: _builtins.int
+    FREEING_ROUNDS_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    IS_QUEUE_FIELD_NUMBER: _builtins.int
+    NEEDED_OFFSET_FIELD_NUMBER: _builtins.int
+    UNSETTLED_OFFSET_FIELD_NUMBER: _builtins.int
+    DELETIONS_FIELD_NUMBER: _builtins.int
+    ERASURE_FIELD_NUMBER: _builtins.int
+    TOMBSTONE_FLOOR_FIELD_NUMBER: _builtins.int
+    HAS_SENT_FIELD_NUMBER: _builtins.int
+    TRANSACTION_TOPIC_IDS_FIELD_NUMBER: _builtins.int
+    REPLACEMENT_FIELD_NUMBER: _builtins.int
+    COMPACTING_OFFSET_FIELD_NUMBER: _builtins.int
+    VERIFIED_OFFSET_FIELD_NUMBER: _builtins.int
+    ERASURE_LEFT_VALUES_FIELD_NUMBER: _builtins.int
+    log_start_offset: _builtins.int
+    end_offset: _builtins.int
+    time_ms: _builtins.int
+    released_ms: _builtins.int
+    positions: _builtins.bytes
+    finished: _builtins.bool
+    uncommitted_end_offset: _builtins.int
+    append_offset: _builtins.int
+    removed_before_offset: _builtins.int
+    generation: _builtins.int
+    compacted_offset: _builtins.int
+    freeing_rounds: _builtins.int
+    is_queue: _builtins.bool
+    needed_offset: _builtins.int
+    unsettled_offset: _builtins.int
+    deletions: _builtins.int
+    erasure: _builtins.int
+    tombstone_floor: _builtins.int
+    has_sent: _builtins.bool
+    compacting_offset: _builtins.int
+    verified_offset: _builtins.int
+    erasure_left_values: _builtins.bool
+    @_builtins.property
+    def batches(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExportedBatch]: ...
+    @_builtins.property
+    def open_transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExportedRange]: ...
+    @_builtins.property
+    def source(self) -> Global___SourceMarks: ...
+    @_builtins.property
+    def transaction_topic_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def replacement(self) -> Global___Replacement: ...
     def __init__(
         self,
         *,
-        log_start_offset: builtins.int = ...,
-        end_offset: builtins.int = ...,
-        time_ms: builtins.int = ...,
-        released_ms: builtins.int = ...,
-        batches: collections.abc.Iterable[global___ExportedBatch] | None = ...,
-        positions: builtins.bytes = ...,
-        finished: builtins.bool = ...,
-        uncommitted_end_offset: builtins.int | None = ...,
-        append_offset: builtins.int | None = ...,
-        removed_before_offset: builtins.int = ...,
-        open_transactions: collections.abc.Iterable[global___ExportedRange] | None = ...,
-        generation: builtins.int = ...,
-        compacted_offset: builtins.int = ...,
-        freeing_rounds: builtins.int = ...,
-        source: global___SourceMarks | None = ...,
-        is_queue: builtins.bool = ...,
-        needed_offset: builtins.int | None = ...,
-        unsettled_offset: builtins.int | None = ...,
-        deletions: builtins.int = ...,
-        erasure: builtins.int = ...,
-        tombstone_floor: builtins.int = ...,
-        has_sent: builtins.bool | None = ...,
-        transaction_topic_ids: collections.abc.Iterable[builtins.int] | None = ...,
-        replacement: global___Replacement | None = ...,
-        compacting_offset: builtins.int = ...,
-        verified_offset: builtins.int = ...,
-        erasure_left_values: builtins.bool = ...,
+        log_start_offset: _builtins.int = ...,
+        end_offset: _builtins.int = ...,
+        time_ms: _builtins.int = ...,
+        released_ms: _builtins.int = ...,
+        batches: _abc.Iterable[Global___ExportedBatch] | None = ...,
+        positions: _builtins.bytes = ...,
+        finished: _builtins.bool = ...,
+        uncommitted_end_offset: _builtins.int | None = ...,
+        append_offset: _builtins.int | None = ...,
+        removed_before_offset: _builtins.int = ...,
+        open_transactions: _abc.Iterable[Global___ExportedRange] | None = ...,
+        generation: _builtins.int = ...,
+        compacted_offset: _builtins.int = ...,
+        freeing_rounds: _builtins.int = ...,
+        source: Global___SourceMarks | None = ...,
+        is_queue: _builtins.bool = ...,
+        needed_offset: _builtins.int | None = ...,
+        unsettled_offset: _builtins.int | None = ...,
+        deletions: _builtins.int = ...,
+        erasure: _builtins.int = ...,
+        tombstone_floor: _builtins.int = ...,
+        has_sent: _builtins.bool | None = ...,
+        transaction_topic_ids: _abc.Iterable[_builtins.int] | None = ...,
+        replacement: Global___Replacement | None = ...,
+        compacting_offset: _builtins.int = ...,
+        verified_offset: _builtins.int = ...,
+        erasure_left_values: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_has_sent", b"_has_sent", "_needed_offset", b"_needed_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "_unsettled_offset", b"_unsettled_offset", "append_offset", b"append_offset", "has_sent", b"has_sent", "needed_offset", b"needed_offset", "replacement", b"replacement", "source", b"source", "uncommitted_end_offset", b"uncommitted_end_offset", "unsettled_offset", b"unsettled_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_has_sent", b"_has_sent", "_needed_offset", b"_needed_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "_unsettled_offset", b"_unsettled_offset", "append_offset", b"append_offset", "batches", b"batches", "compacted_offset", b"compacted_offset", "compacting_offset", b"compacting_offset", "deletions", b"deletions", "end_offset", b"end_offset", "erasure", b"erasure", "erasure_left_values", b"erasure_left_values", "finished", b"finished", "freeing_rounds", b"freeing_rounds", "generation", b"generation", "has_sent", b"has_sent", "is_queue", b"is_queue", "log_start_offset", b"log_start_offset", "needed_offset", b"needed_offset", "open_transactions", b"open_transactions", "positions", b"positions", "released_ms", b"released_ms", "removed_before_offset", b"removed_before_offset", "replacement", b"replacement", "source", b"source", "time_ms", b"time_ms", "tombstone_floor", b"tombstone_floor", "transaction_topic_ids", b"transaction_topic_ids", "uncommitted_end_offset", b"uncommitted_end_offset", "unsettled_offset", b"unsettled_offset", "verified_offset", b"verified_offset"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_append_offset", b"_append_offset"]) -> typing.Literal["append_offset"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_has_sent", b"_has_sent"]) -> typing.Literal["has_sent"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_needed_offset", b"_needed_offset"]) -> typing.Literal["needed_offset"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_uncommitted_end_offset", b"_uncommitted_end_offset"]) -> typing.Literal["uncommitted_end_offset"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_unsettled_offset", b"_unsettled_offset"]) -> typing.Literal["unsettled_offset"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_append_offset", b"_append_offset", "_has_sent", b"_has_sent", "_needed_offset", b"_needed_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "_unsettled_offset", b"_unsettled_offset", "append_offset", b"append_offset", "has_sent", b"has_sent", "needed_offset", b"needed_offset", "replacement", b"replacement", "source", b"source", "uncommitted_end_offset", b"uncommitted_end_offset", "unsettled_offset", b"unsettled_offset"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_append_offset", b"_append_offset", "_has_sent", b"_has_sent", "_needed_offset", b"_needed_offset", "_uncommitted_end_offset", b"_uncommitted_end_offset", "_unsettled_offset", b"_unsettled_offset", "append_offset", b"append_offset", "batches", b"batches", "compacted_offset", b"compacted_offset", "compacting_offset", b"compacting_offset", "deletions", b"deletions", "end_offset", b"end_offset", "erasure", b"erasure", "erasure_left_values", b"erasure_left_values", "finished", b"finished", "freeing_rounds", b"freeing_rounds", "generation", b"generation", "has_sent", b"has_sent", "is_queue", b"is_queue", "log_start_offset", b"log_start_offset", "needed_offset", b"needed_offset", "open_transactions", b"open_transactions", "positions", b"positions", "released_ms", b"released_ms", "removed_before_offset", b"removed_before_offset", "replacement", b"replacement", "source", b"source", "time_ms", b"time_ms", "tombstone_floor", b"tombstone_floor", "transaction_topic_ids", b"transaction_topic_ids", "uncommitted_end_offset", b"uncommitted_end_offset", "unsettled_offset", b"unsettled_offset", "verified_offset", b"verified_offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__append_offset: _TypeAlias = _typing.Literal["append_offset"]  # noqa: Y015
+    _WhichOneofArgType__append_offset: _TypeAlias = _typing.Literal["_append_offset", b"_append_offset"]  # noqa: Y015
+    _WhichOneofReturnType__has_sent: _TypeAlias = _typing.Literal["has_sent"]  # noqa: Y015
+    _WhichOneofArgType__has_sent: _TypeAlias = _typing.Literal["_has_sent", b"_has_sent"]  # noqa: Y015
+    _WhichOneofReturnType__needed_offset: _TypeAlias = _typing.Literal["needed_offset"]  # noqa: Y015
+    _WhichOneofArgType__needed_offset: _TypeAlias = _typing.Literal["_needed_offset", b"_needed_offset"]  # noqa: Y015
+    _WhichOneofReturnType__uncommitted_end_offset: _TypeAlias = _typing.Literal["uncommitted_end_offset"]  # noqa: Y015
+    _WhichOneofArgType__uncommitted_end_offset: _TypeAlias = _typing.Literal["_uncommitted_end_offset", b"_uncommitted_end_offset"]  # noqa: Y015
+    _WhichOneofReturnType__unsettled_offset: _TypeAlias = _typing.Literal["unsettled_offset"]  # noqa: Y015
+    _WhichOneofArgType__unsettled_offset: _TypeAlias = _typing.Literal["_unsettled_offset", b"_unsettled_offset"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__append_offset) -> _WhichOneofReturnType__append_offset | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__has_sent) -> _WhichOneofReturnType__has_sent | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__needed_offset) -> _WhichOneofReturnType__needed_offset | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__uncommitted_end_offset) -> _WhichOneofReturnType__uncommitted_end_offset | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__unsettled_offset) -> _WhichOneofReturnType__unsettled_offset | None: ...
 
-global___ExportPartitionResponse = ExportPartitionResponse
+Global___ExportPartitionResponse: _TypeAlias = ExportPartitionResponse  # noqa: Y015
 
-@typing.final
-class Replacement(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Replacement(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GENERATION_FIELD_NUMBER: builtins.int
-    START_OFFSET_FIELD_NUMBER: builtins.int
-    CURSOR_OFFSET_FIELD_NUMBER: builtins.int
-    END_OFFSET_FIELD_NUMBER: builtins.int
-    generation: builtins.int
-    start_offset: builtins.int
-    cursor_offset: builtins.int
-    end_offset: builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    START_OFFSET_FIELD_NUMBER: _builtins.int
+    CURSOR_OFFSET_FIELD_NUMBER: _builtins.int
+    END_OFFSET_FIELD_NUMBER: _builtins.int
+    generation: _builtins.int
+    start_offset: _builtins.int
+    cursor_offset: _builtins.int
+    end_offset: _builtins.int
     def __init__(
         self,
         *,
-        generation: builtins.int = ...,
-        start_offset: builtins.int = ...,
-        cursor_offset: builtins.int = ...,
-        end_offset: builtins.int = ...,
+        generation: _builtins.int = ...,
+        start_offset: _builtins.int = ...,
+        cursor_offset: _builtins.int = ...,
+        end_offset: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cursor_offset", b"cursor_offset", "end_offset", b"end_offset", "generation", b"generation", "start_offset", b"start_offset"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor_offset", b"cursor_offset", "end_offset", b"end_offset", "generation", b"generation", "start_offset", b"start_offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Replacement = Replacement
+Global___Replacement: _TypeAlias = Replacement  # noqa: Y015
 
-@typing.final
-class SourceMarks(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SourceMarks(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
-    FREEING_ROUNDS_FIELD_NUMBER: builtins.int
-    compacted_offset: builtins.int
-    freeing_rounds: builtins.int
+    COMPACTED_OFFSET_FIELD_NUMBER: _builtins.int
+    FREEING_ROUNDS_FIELD_NUMBER: _builtins.int
+    compacted_offset: _builtins.int
+    freeing_rounds: _builtins.int
     def __init__(
         self,
         *,
-        compacted_offset: builtins.int = ...,
-        freeing_rounds: builtins.int = ...,
+        compacted_offset: _builtins.int = ...,
+        freeing_rounds: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["compacted_offset", b"compacted_offset", "freeing_rounds", b"freeing_rounds"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted_offset", b"compacted_offset", "freeing_rounds", b"freeing_rounds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SourceMarks = SourceMarks
+Global___SourceMarks: _TypeAlias = SourceMarks  # noqa: Y015
 
-@typing.final
-class ExportedRange(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExportedRange(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    START_OFFSET_FIELD_NUMBER: builtins.int
-    END_OFFSET_FIELD_NUMBER: builtins.int
-    start_offset: builtins.int
-    end_offset: builtins.int
+    START_OFFSET_FIELD_NUMBER: _builtins.int
+    END_OFFSET_FIELD_NUMBER: _builtins.int
+    start_offset: _builtins.int
+    end_offset: _builtins.int
     def __init__(
         self,
         *,
-        start_offset: builtins.int = ...,
-        end_offset: builtins.int = ...,
+        start_offset: _builtins.int = ...,
+        end_offset: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["end_offset", b"end_offset", "start_offset", b"start_offset"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "start_offset", b"start_offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExportedRange = ExportedRange
+Global___ExportedRange: _TypeAlias = ExportedRange  # noqa: Y015
 
-@typing.final
-class ExportedBatch(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExportedBatch(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BASE_OFFSET_FIELD_NUMBER: builtins.int
-    APPENDED_MS_FIELD_NUMBER: builtins.int
-    RELEASED_MS_FIELD_NUMBER: builtins.int
-    BATCH_FIELD_NUMBER: builtins.int
-    PUBLISHERS_FIELD_NUMBER: builtins.int
-    GAP_OFFSETS_FIELD_NUMBER: builtins.int
-    BLOCK_FIELD_NUMBER: builtins.int
-    BLOCK_OFFSETS_FIELD_NUMBER: builtins.int
-    base_offset: builtins.int
-    appended_ms: builtins.int
-    released_ms: builtins.int
-    batch: builtins.bytes
-    publishers: builtins.bytes
-    gap_offsets: builtins.int
-    block: builtins.bytes
-    block_offsets: builtins.int
+    BASE_OFFSET_FIELD_NUMBER: _builtins.int
+    APPENDED_MS_FIELD_NUMBER: _builtins.int
+    RELEASED_MS_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    PUBLISHERS_FIELD_NUMBER: _builtins.int
+    GAP_OFFSETS_FIELD_NUMBER: _builtins.int
+    BLOCK_FIELD_NUMBER: _builtins.int
+    BLOCK_OFFSETS_FIELD_NUMBER: _builtins.int
+    base_offset: _builtins.int
+    appended_ms: _builtins.int
+    released_ms: _builtins.int
+    batch: _builtins.bytes
+    publishers: _builtins.bytes
+    gap_offsets: _builtins.int
+    block: _builtins.bytes
+    block_offsets: _builtins.int
     def __init__(
         self,
         *,
-        base_offset: builtins.int = ...,
-        appended_ms: builtins.int = ...,
-        released_ms: builtins.int = ...,
-        batch: builtins.bytes = ...,
-        publishers: builtins.bytes = ...,
-        gap_offsets: builtins.int = ...,
-        block: builtins.bytes = ...,
-        block_offsets: builtins.int = ...,
+        base_offset: _builtins.int = ...,
+        appended_ms: _builtins.int = ...,
+        released_ms: _builtins.int = ...,
+        batch: _builtins.bytes = ...,
+        publishers: _builtins.bytes = ...,
+        gap_offsets: _builtins.int = ...,
+        block: _builtins.bytes = ...,
+        block_offsets: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["appended_ms", b"appended_ms", "base_offset", b"base_offset", "batch", b"batch", "block", b"block", "block_offsets", b"block_offsets", "gap_offsets", b"gap_offsets", "publishers", b"publishers", "released_ms", b"released_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_ms", b"appended_ms", "base_offset", b"base_offset", "batch", b"batch", "block", b"block", "block_offsets", b"block_offsets", "gap_offsets", b"gap_offsets", "publishers", b"publishers", "released_ms", b"released_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExportedBatch = ExportedBatch
+Global___ExportedBatch: _TypeAlias = ExportedBatch  # noqa: Y015
 
-@typing.final
-class ImportMetadataRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ImportMetadataRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COMMAND_FIELD_NUMBER: builtins.int
-    command: builtins.bytes
+    COMMAND_FIELD_NUMBER: _builtins.int
+    command: _builtins.bytes
     def __init__(
         self,
         *,
-        command: builtins.bytes = ...,
+        command: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["command", b"command"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ImportMetadataRequest = ImportMetadataRequest
+Global___ImportMetadataRequest: _TypeAlias = ImportMetadataRequest  # noqa: Y015
 
-@typing.final
-class ImportMetadataResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ImportMetadataResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CA_AWAITS_ROTATION_FIELD_NUMBER: builtins.int
-    ca_awaits_rotation: builtins.bool
+    CA_AWAITS_ROTATION_FIELD_NUMBER: _builtins.int
+    ca_awaits_rotation: _builtins.bool
     def __init__(
         self,
         *,
-        ca_awaits_rotation: builtins.bool = ...,
+        ca_awaits_rotation: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ca_awaits_rotation", b"ca_awaits_rotation"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca_awaits_rotation", b"ca_awaits_rotation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ImportMetadataResponse = ImportMetadataResponse
+Global___ImportMetadataResponse: _TypeAlias = ImportMetadataResponse  # noqa: Y015
 
-@typing.final
-class ImportPartitionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ImportPartitionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_ID_FIELD_NUMBER: builtins.int
-    START_OFFSET_FIELD_NUMBER: builtins.int
-    BATCHES_FIELD_NUMBER: builtins.int
-    APPEND_OFFSET_FIELD_NUMBER: builtins.int
-    REMOVED_BEFORE_OFFSET_FIELD_NUMBER: builtins.int
-    POSITIONS_FIELD_NUMBER: builtins.int
-    SOURCE_FIELD_NUMBER: builtins.int
-    FINISH_FIELD_NUMBER: builtins.int
-    SKIPPED_OFFSETS_FIELD_NUMBER: builtins.int
-    REPLACEMENT_FIELD_NUMBER: builtins.int
-    group_id: builtins.int
-    start_offset: builtins.int
-    append_offset: builtins.int
-    removed_before_offset: builtins.int
-    positions: builtins.bytes
-    finish: builtins.bool
-    skipped_offsets: builtins.int
-    @property
-    def batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedBatch]: ...
-    @property
-    def source(self) -> global___SourceMarks: ...
-    @property
-    def replacement(self) -> global___ReplacementStep: ...
+    GROUP_ID_FIELD_NUMBER: _builtins.int
+    START_OFFSET_FIELD_NUMBER: _builtins.int
+    BATCHES_FIELD_NUMBER: _builtins.int
+    APPEND_OFFSET_FIELD_NUMBER: _builtins.int
+    REMOVED_BEFORE_OFFSET_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    FINISH_FIELD_NUMBER: _builtins.int
+    SKIPPED_OFFSETS_FIELD_NUMBER: _builtins.int
+    REPLACEMENT_FIELD_NUMBER: _builtins.int
+    group_id: _builtins.int
+    start_offset: _builtins.int
+    append_offset: _builtins.int
+    removed_before_offset: _builtins.int
+    positions: _builtins.bytes
+    finish: _builtins.bool
+    skipped_offsets: _builtins.int
+    @_builtins.property
+    def batches(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExportedBatch]: ...
+    @_builtins.property
+    def source(self) -> Global___SourceMarks: ...
+    @_builtins.property
+    def replacement(self) -> Global___ReplacementStep: ...
     def __init__(
         self,
         *,
-        group_id: builtins.int = ...,
-        start_offset: builtins.int | None = ...,
-        batches: collections.abc.Iterable[global___ExportedBatch] | None = ...,
-        append_offset: builtins.int | None = ...,
-        removed_before_offset: builtins.int | None = ...,
-        positions: builtins.bytes = ...,
-        source: global___SourceMarks | None = ...,
-        finish: builtins.bool = ...,
-        skipped_offsets: builtins.int = ...,
-        replacement: global___ReplacementStep | None = ...,
+        group_id: _builtins.int = ...,
+        start_offset: _builtins.int | None = ...,
+        batches: _abc.Iterable[Global___ExportedBatch] | None = ...,
+        append_offset: _builtins.int | None = ...,
+        removed_before_offset: _builtins.int | None = ...,
+        positions: _builtins.bytes = ...,
+        source: Global___SourceMarks | None = ...,
+        finish: _builtins.bool = ...,
+        skipped_offsets: _builtins.int = ...,
+        replacement: Global___ReplacementStep | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "removed_before_offset", b"removed_before_offset", "replacement", b"replacement", "source", b"source", "start_offset", b"start_offset"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "batches", b"batches", "finish", b"finish", "group_id", b"group_id", "positions", b"positions", "removed_before_offset", b"removed_before_offset", "replacement", b"replacement", "skipped_offsets", b"skipped_offsets", "source", b"source", "start_offset", b"start_offset"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_append_offset", b"_append_offset"]) -> typing.Literal["append_offset"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_removed_before_offset", b"_removed_before_offset"]) -> typing.Literal["removed_before_offset"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_start_offset", b"_start_offset"]) -> typing.Literal["start_offset"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "removed_before_offset", b"removed_before_offset", "replacement", b"replacement", "source", b"source", "start_offset", b"start_offset"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_append_offset", b"_append_offset", "_removed_before_offset", b"_removed_before_offset", "_start_offset", b"_start_offset", "append_offset", b"append_offset", "batches", b"batches", "finish", b"finish", "group_id", b"group_id", "positions", b"positions", "removed_before_offset", b"removed_before_offset", "replacement", b"replacement", "skipped_offsets", b"skipped_offsets", "source", b"source", "start_offset", b"start_offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__append_offset: _TypeAlias = _typing.Literal["append_offset"]  # noqa: Y015
+    _WhichOneofArgType__append_offset: _TypeAlias = _typing.Literal["_append_offset", b"_append_offset"]  # noqa: Y015
+    _WhichOneofReturnType__removed_before_offset: _TypeAlias = _typing.Literal["removed_before_offset"]  # noqa: Y015
+    _WhichOneofArgType__removed_before_offset: _TypeAlias = _typing.Literal["_removed_before_offset", b"_removed_before_offset"]  # noqa: Y015
+    _WhichOneofReturnType__start_offset: _TypeAlias = _typing.Literal["start_offset"]  # noqa: Y015
+    _WhichOneofArgType__start_offset: _TypeAlias = _typing.Literal["_start_offset", b"_start_offset"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__append_offset) -> _WhichOneofReturnType__append_offset | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__removed_before_offset) -> _WhichOneofReturnType__removed_before_offset | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__start_offset) -> _WhichOneofReturnType__start_offset | None: ...
 
-global___ImportPartitionRequest = ImportPartitionRequest
+Global___ImportPartitionRequest: _TypeAlias = ImportPartitionRequest  # noqa: Y015
 
-@typing.final
-class ImportPartitionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ImportPartitionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REFUSED_FIELD_NUMBER: builtins.int
-    refused: builtins.bool
+    REFUSED_FIELD_NUMBER: _builtins.int
+    refused: _builtins.bool
     def __init__(
         self,
         *,
-        refused: builtins.bool = ...,
+        refused: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["refused", b"refused"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["refused", b"refused"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ImportPartitionResponse = ImportPartitionResponse
+Global___ImportPartitionResponse: _TypeAlias = ImportPartitionResponse  # noqa: Y015
 
-@typing.final
-class ReplacementStep(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReplacementStep(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Blocks(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class Blocks(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        BLOCKS_FIELD_NUMBER: builtins.int
-        @property
-        def blocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]: ...
+        BLOCKS_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
         def __init__(
             self,
             *,
-            blocks: collections.abc.Iterable[builtins.bytes] | None = ...,
+            blocks: _abc.Iterable[_builtins.bytes] | None = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["blocks", b"blocks"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class Finish(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class Finish(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        SOURCE_FIELD_NUMBER: builtins.int
-        TOMBSTONE_FLOOR_FIELD_NUMBER: builtins.int
-        DELETED_FIELD_NUMBER: builtins.int
-        tombstone_floor: builtins.int
-        @property
-        def source(self) -> global___SourceMarks: ...
-        @property
-        def deleted(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedRange]: ...
+        SOURCE_FIELD_NUMBER: _builtins.int
+        TOMBSTONE_FLOOR_FIELD_NUMBER: _builtins.int
+        DELETED_FIELD_NUMBER: _builtins.int
+        tombstone_floor: _builtins.int
+        @_builtins.property
+        def source(self) -> Global___SourceMarks: ...
+        @_builtins.property
+        def deleted(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExportedRange]: ...
         def __init__(
             self,
             *,
-            source: global___SourceMarks | None = ...,
-            tombstone_floor: builtins.int = ...,
-            deleted: collections.abc.Iterable[global___ExportedRange] | None = ...,
+            source: Global___SourceMarks | None = ...,
+            tombstone_floor: _builtins.int = ...,
+            deleted: _abc.Iterable[Global___ExportedRange] | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["source", b"source"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["deleted", b"deleted", "source", b"source", "tombstone_floor", b"tombstone_floor"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "source", b"source", "tombstone_floor", b"tombstone_floor"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    GENERATION_FIELD_NUMBER: builtins.int
-    BEGIN_FIELD_NUMBER: builtins.int
-    BLOCKS_FIELD_NUMBER: builtins.int
-    FINISH_FIELD_NUMBER: builtins.int
-    ABORT_FIELD_NUMBER: builtins.int
-    generation: builtins.int
-    begin: builtins.bool
-    abort: builtins.bool
-    @property
-    def blocks(self) -> global___ReplacementStep.Blocks: ...
-    @property
-    def finish(self) -> global___ReplacementStep.Finish: ...
+    GENERATION_FIELD_NUMBER: _builtins.int
+    BEGIN_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    FINISH_FIELD_NUMBER: _builtins.int
+    ABORT_FIELD_NUMBER: _builtins.int
+    generation: _builtins.int
+    begin: _builtins.bool
+    abort: _builtins.bool
+    @_builtins.property
+    def blocks(self) -> Global___ReplacementStep.Blocks: ...
+    @_builtins.property
+    def finish(self) -> Global___ReplacementStep.Finish: ...
     def __init__(
         self,
         *,
-        generation: builtins.int = ...,
-        begin: builtins.bool = ...,
-        blocks: global___ReplacementStep.Blocks | None = ...,
-        finish: global___ReplacementStep.Finish | None = ...,
-        abort: builtins.bool = ...,
+        generation: _builtins.int = ...,
+        begin: _builtins.bool = ...,
+        blocks: Global___ReplacementStep.Blocks | None = ...,
+        finish: Global___ReplacementStep.Finish | None = ...,
+        abort: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["abort", b"abort", "begin", b"begin", "blocks", b"blocks", "finish", b"finish", "step", b"step"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["abort", b"abort", "begin", b"begin", "blocks", b"blocks", "finish", b"finish", "generation", b"generation", "step", b"step"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["step", b"step"]) -> typing.Literal["begin", "blocks", "finish", "abort"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "blocks", b"blocks", "finish", b"finish", "step", b"step"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "blocks", b"blocks", "finish", b"finish", "generation", b"generation", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_step: _TypeAlias = _typing.Literal["begin", "blocks", "finish", "abort"]  # noqa: Y015
+    _WhichOneofArgType_step: _TypeAlias = _typing.Literal["step", b"step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_step) -> _WhichOneofReturnType_step | None: ...
 
-global___ReplacementStep = ReplacementStep
+Global___ReplacementStep: _TypeAlias = ReplacementStep  # noqa: Y015
 
-@typing.final
-class ExportBlobRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExportBlobRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BLOB_ID_FIELD_NUMBER: builtins.int
-    SIZE_FIELD_NUMBER: builtins.int
-    PART_FIELD_NUMBER: builtins.int
-    blob_id: builtins.str
-    size: builtins.int
-    part: builtins.str
+    BLOB_ID_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    blob_id: _builtins.str
+    size: _builtins.int
+    part: _builtins.str
     def __init__(
         self,
         *,
-        blob_id: builtins.str = ...,
-        size: builtins.int = ...,
-        part: builtins.str = ...,
+        blob_id: _builtins.str = ...,
+        size: _builtins.int = ...,
+        part: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["blob_id", b"blob_id", "part", b"part", "size", b"size"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "part", b"part", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExportBlobRequest = ExportBlobRequest
+Global___ExportBlobRequest: _TypeAlias = ExportBlobRequest  # noqa: Y015
 
-@typing.final
-class ExportBlobResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExportBlobResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PARTS_FIELD_NUMBER: builtins.int
-    CONTENT_FIELD_NUMBER: builtins.int
-    content: builtins.bytes
-    @property
-    def parts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    PARTS_FIELD_NUMBER: _builtins.int
+    CONTENT_FIELD_NUMBER: _builtins.int
+    content: _builtins.bytes
+    @_builtins.property
+    def parts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        parts: collections.abc.Iterable[builtins.str] | None = ...,
-        content: builtins.bytes = ...,
+        parts: _abc.Iterable[_builtins.str] | None = ...,
+        content: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["content", b"content", "parts", b"parts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "parts", b"parts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExportBlobResponse = ExportBlobResponse
+Global___ExportBlobResponse: _TypeAlias = ExportBlobResponse  # noqa: Y015
 
-@typing.final
-class ImportBlobRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ImportBlobRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_ID_FIELD_NUMBER: builtins.int
-    BLOB_ID_FIELD_NUMBER: builtins.int
-    SIZE_FIELD_NUMBER: builtins.int
-    PART_FIELD_NUMBER: builtins.int
-    CONTENT_FIELD_NUMBER: builtins.int
-    topic_id: builtins.int
-    blob_id: builtins.str
-    size: builtins.int
-    part: builtins.int
-    content: builtins.bytes
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    BLOB_ID_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    CONTENT_FIELD_NUMBER: _builtins.int
+    topic_id: _builtins.int
+    blob_id: _builtins.str
+    size: _builtins.int
+    part: _builtins.int
+    content: _builtins.bytes
     def __init__(
         self,
         *,
-        topic_id: builtins.int = ...,
-        blob_id: builtins.str = ...,
-        size: builtins.int = ...,
-        part: builtins.int | None = ...,
-        content: builtins.bytes = ...,
+        topic_id: _builtins.int = ...,
+        blob_id: _builtins.str = ...,
+        size: _builtins.int = ...,
+        part: _builtins.int | None = ...,
+        content: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_part", b"_part", "part", b"part"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_part", b"_part", "blob_id", b"blob_id", "content", b"content", "part", b"part", "size", b"size", "topic_id", b"topic_id"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_part", b"_part"]) -> typing.Literal["part"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_part", b"_part", "part", b"part"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_part", b"_part", "blob_id", b"blob_id", "content", b"content", "part", b"part", "size", b"size", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__part: _TypeAlias = _typing.Literal["part"]  # noqa: Y015
+    _WhichOneofArgType__part: _TypeAlias = _typing.Literal["_part", b"_part"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__part) -> _WhichOneofReturnType__part | None: ...
 
-global___ImportBlobRequest = ImportBlobRequest
+Global___ImportBlobRequest: _TypeAlias = ImportBlobRequest  # noqa: Y015
 
-@typing.final
-class ImportBlobResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ImportBlobResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COMPLETE_FIELD_NUMBER: builtins.int
-    complete: builtins.bool
+    COMPLETE_FIELD_NUMBER: _builtins.int
+    complete: _builtins.bool
     def __init__(
         self,
         *,
-        complete: builtins.bool = ...,
+        complete: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["complete", b"complete"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ImportBlobResponse = ImportBlobResponse
+Global___ImportBlobResponse: _TypeAlias = ImportBlobResponse  # noqa: Y015
 
-@typing.final
-class RecordBackupRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RecordBackupRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TIME_MS_FIELD_NUMBER: builtins.int
-    INCOMPLETE_PARTITIONS_FIELD_NUMBER: builtins.int
-    ALERT_AFTER_MS_FIELD_NUMBER: builtins.int
-    time_ms: builtins.int
-    incomplete_partitions: builtins.int
-    alert_after_ms: builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_PARTITIONS_FIELD_NUMBER: _builtins.int
+    ALERT_AFTER_MS_FIELD_NUMBER: _builtins.int
+    time_ms: _builtins.int
+    incomplete_partitions: _builtins.int
+    alert_after_ms: _builtins.int
     def __init__(
         self,
         *,
-        time_ms: builtins.int = ...,
-        incomplete_partitions: builtins.int = ...,
-        alert_after_ms: builtins.int | None = ...,
+        time_ms: _builtins.int = ...,
+        incomplete_partitions: _builtins.int = ...,
+        alert_after_ms: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_alert_after_ms", b"_alert_after_ms", "alert_after_ms", b"alert_after_ms"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_alert_after_ms", b"_alert_after_ms", "alert_after_ms", b"alert_after_ms", "incomplete_partitions", b"incomplete_partitions", "time_ms", b"time_ms"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_alert_after_ms", b"_alert_after_ms"]) -> typing.Literal["alert_after_ms"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_alert_after_ms", b"_alert_after_ms", "alert_after_ms", b"alert_after_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_alert_after_ms", b"_alert_after_ms", "alert_after_ms", b"alert_after_ms", "incomplete_partitions", b"incomplete_partitions", "time_ms", b"time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__alert_after_ms: _TypeAlias = _typing.Literal["alert_after_ms"]  # noqa: Y015
+    _WhichOneofArgType__alert_after_ms: _TypeAlias = _typing.Literal["_alert_after_ms", b"_alert_after_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__alert_after_ms) -> _WhichOneofReturnType__alert_after_ms | None: ...
 
-global___RecordBackupRequest = RecordBackupRequest
+Global___RecordBackupRequest: _TypeAlias = RecordBackupRequest  # noqa: Y015
 
-@typing.final
-class RecordBackupResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RecordBackupResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RecordBackupResponse = RecordBackupResponse
+Global___RecordBackupResponse: _TypeAlias = RecordBackupResponse  # noqa: Y015
 
-@typing.final
-class ExportGroupOffsetsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExportGroupOffsetsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COORDINATOR_FIELD_NUMBER: builtins.int
-    AFTER_GROUP_FIELD_NUMBER: builtins.int
-    AFTER_TOPIC_ID_FIELD_NUMBER: builtins.int
-    AFTER_PARTITION_FIELD_NUMBER: builtins.int
-    coordinator: builtins.int
-    after_group: builtins.str
-    after_topic_id: builtins.int
-    after_partition: builtins.int
-    def __init__(
-        self,
-        *,
-        coordinator: builtins.int | None = ...,
-        after_group: builtins.str = ...,
-        after_topic_id: builtins.int = ...,
-        after_partition: builtins.int = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_coordinator", b"_coordinator", "coordinator", b"coordinator"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_coordinator", b"_coordinator", "after_group", b"after_group", "after_partition", b"after_partition", "after_topic_id", b"after_topic_id", "coordinator", b"coordinator"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_coordinator", b"_coordinator"]) -> typing.Literal["coordinator"] | None: ...
-
-global___ExportGroupOffsetsRequest = ExportGroupOffsetsRequest
-
-@typing.final
-class ExportGroupOffsetsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    COORDINATORS_FIELD_NUMBER: builtins.int
-    GROUPS_FIELD_NUMBER: builtins.int
-    MORE_FIELD_NUMBER: builtins.int
-    coordinators: builtins.int
-    more: builtins.bool
-    @property
-    def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedGroupOffsets]: ...
+    COORDINATOR_FIELD_NUMBER: _builtins.int
+    AFTER_GROUP_FIELD_NUMBER: _builtins.int
+    AFTER_TOPIC_ID_FIELD_NUMBER: _builtins.int
+    AFTER_PARTITION_FIELD_NUMBER: _builtins.int
+    coordinator: _builtins.int
+    after_group: _builtins.str
+    after_topic_id: _builtins.int
+    after_partition: _builtins.int
     def __init__(
         self,
         *,
-        coordinators: builtins.int = ...,
-        groups: collections.abc.Iterable[global___ExportedGroupOffsets] | None = ...,
-        more: builtins.bool = ...,
+        coordinator: _builtins.int | None = ...,
+        after_group: _builtins.str = ...,
+        after_topic_id: _builtins.int = ...,
+        after_partition: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["coordinators", b"coordinators", "groups", b"groups", "more", b"more"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_coordinator", b"_coordinator", "coordinator", b"coordinator"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_coordinator", b"_coordinator", "after_group", b"after_group", "after_partition", b"after_partition", "after_topic_id", b"after_topic_id", "coordinator", b"coordinator"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__coordinator: _TypeAlias = _typing.Literal["coordinator"]  # noqa: Y015
+    _WhichOneofArgType__coordinator: _TypeAlias = _typing.Literal["_coordinator", b"_coordinator"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__coordinator) -> _WhichOneofReturnType__coordinator | None: ...
 
-global___ExportGroupOffsetsResponse = ExportGroupOffsetsResponse
+Global___ExportGroupOffsetsRequest: _TypeAlias = ExportGroupOffsetsRequest  # noqa: Y015
 
-@typing.final
-class ExportedGroupOffsets(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExportGroupOffsetsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    OFFSETS_FIELD_NUMBER: builtins.int
-    group: builtins.str
-    @property
-    def offsets(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedOffset]: ...
+    COORDINATORS_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    coordinators: _builtins.int
+    more: _builtins.bool
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExportedGroupOffsets]: ...
     def __init__(
         self,
         *,
-        group: builtins.str = ...,
-        offsets: collections.abc.Iterable[global___ExportedOffset] | None = ...,
+        coordinators: _builtins.int = ...,
+        groups: _abc.Iterable[Global___ExportedGroupOffsets] | None = ...,
+        more: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group", "offsets", b"offsets"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["coordinators", b"coordinators", "groups", b"groups", "more", b"more"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExportedGroupOffsets = ExportedGroupOffsets
+Global___ExportGroupOffsetsResponse: _TypeAlias = ExportGroupOffsetsResponse  # noqa: Y015
 
-@typing.final
-class ExportedOffset(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExportedGroupOffsets(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_ID_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    OFFSET_FIELD_NUMBER: builtins.int
-    METADATA_FIELD_NUMBER: builtins.int
-    topic_id: builtins.int
-    partition: builtins.int
-    offset: builtins.int
-    metadata: builtins.str
+    GROUP_FIELD_NUMBER: _builtins.int
+    OFFSETS_FIELD_NUMBER: _builtins.int
+    group: _builtins.str
+    @_builtins.property
+    def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExportedOffset]: ...
     def __init__(
         self,
         *,
-        topic_id: builtins.int = ...,
-        partition: builtins.int = ...,
-        offset: builtins.int = ...,
-        metadata: builtins.str = ...,
+        group: _builtins.str = ...,
+        offsets: _abc.Iterable[Global___ExportedOffset] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["metadata", b"metadata", "offset", b"offset", "partition", b"partition", "topic_id", b"topic_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "offsets", b"offsets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExportedOffset = ExportedOffset
+Global___ExportedGroupOffsets: _TypeAlias = ExportedGroupOffsets  # noqa: Y015
 
-@typing.final
-class ImportGroupOffsetsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExportedOffset(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    OFFSETS_FIELD_NUMBER: builtins.int
-    REMOVED_FIELD_NUMBER: builtins.int
-    group: builtins.str
-    @property
-    def offsets(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedOffset]: ...
-    @property
-    def removed(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ExportedOffset]: ...
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    topic_id: _builtins.int
+    partition: _builtins.int
+    offset: _builtins.int
+    metadata: _builtins.str
     def __init__(
         self,
         *,
-        group: builtins.str = ...,
-        offsets: collections.abc.Iterable[global___ExportedOffset] | None = ...,
-        removed: collections.abc.Iterable[global___ExportedOffset] | None = ...,
+        topic_id: _builtins.int = ...,
+        partition: _builtins.int = ...,
+        offset: _builtins.int = ...,
+        metadata: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group", "offsets", b"offsets", "removed", b"removed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "offset", b"offset", "partition", b"partition", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ImportGroupOffsetsRequest = ImportGroupOffsetsRequest
+Global___ExportedOffset: _TypeAlias = ExportedOffset  # noqa: Y015
 
-@typing.final
-class ImportGroupOffsetsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ImportGroupOffsetsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    OFFSETS_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    group: _builtins.str
+    @_builtins.property
+    def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExportedOffset]: ...
+    @_builtins.property
+    def removed(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExportedOffset]: ...
+    def __init__(
+        self,
+        *,
+        group: _builtins.str = ...,
+        offsets: _abc.Iterable[Global___ExportedOffset] | None = ...,
+        removed: _abc.Iterable[Global___ExportedOffset] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "offsets", b"offsets", "removed", b"removed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImportGroupOffsetsRequest: _TypeAlias = ImportGroupOffsetsRequest  # noqa: Y015
+
+@_typing.final
+class ImportGroupOffsetsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ImportGroupOffsetsResponse = ImportGroupOffsetsResponse
+Global___ImportGroupOffsetsResponse: _TypeAlias = ImportGroupOffsetsResponse  # noqa: Y015

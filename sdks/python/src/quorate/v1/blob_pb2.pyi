@@ -3,141 +3,167 @@
 isort:skip_file
 """
 
-import builtins
-import google.protobuf.descriptor
-import google.protobuf.message
-import quorate.v1.message_pb2
-import quorate.v1.publisher_pb2
-import typing
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from quorate.v1 import message_pb2 as _message_pb2
+from quorate.v1 import publisher_pb2 as _publisher_pb2
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class PublishBlobRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    MESSAGE_FIELD_NUMBER: builtins.int
-    SIZE_FIELD_NUMBER: builtins.int
-    SHA256_FIELD_NUMBER: builtins.int
-    CHUNK_FIELD_NUMBER: builtins.int
-    FINISH_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    partition: builtins.int
-    size: builtins.int
-    sha256: builtins.str
-    chunk: builtins.bytes
-    finish: builtins.bool
-    @property
-    def message(self) -> quorate.v1.message_pb2.Message: ...
+@_typing.final
+class PublishBlobRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
+    CHUNK_FIELD_NUMBER: _builtins.int
+    FINISH_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    partition: _builtins.int
+    size: _builtins.int
+    sha256: _builtins.str
+    chunk: _builtins.bytes
+    finish: _builtins.bool
+    @_builtins.property
+    def message(self) -> _message_pb2.Message: ...
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        partition: builtins.int | None = ...,
-        message: quorate.v1.message_pb2.Message | None = ...,
-        size: builtins.int | None = ...,
-        sha256: builtins.str = ...,
-        chunk: builtins.bytes = ...,
-        finish: builtins.bool = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int | None = ...,
+        message: _message_pb2.Message | None = ...,
+        size: _builtins.int | None = ...,
+        sha256: _builtins.str = ...,
+        chunk: _builtins.bytes = ...,
+        finish: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_partition", b"_partition", "_size", b"_size", "message", b"message", "partition", b"partition", "size", b"size"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_partition", b"_partition", "_size", b"_size", "chunk", b"chunk", "finish", b"finish", "message", b"message", "partition", b"partition", "sha256", b"sha256", "size", b"size", "topic", b"topic"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_partition", b"_partition"]) -> typing.Literal["partition"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_size", b"_size"]) -> typing.Literal["size"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "_size", b"_size", "message", b"message", "partition", b"partition", "size", b"size"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "_size", b"_size", "chunk", b"chunk", "finish", b"finish", "message", b"message", "partition", b"partition", "sha256", b"sha256", "size", b"size", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
+    _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
+    _WhichOneofReturnType__size: _TypeAlias = _typing.Literal["size"]  # noqa: Y015
+    _WhichOneofArgType__size: _TypeAlias = _typing.Literal["_size", b"_size"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__partition) -> _WhichOneofReturnType__partition | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__size) -> _WhichOneofReturnType__size | None: ...
 
-global___PublishBlobRequest = PublishBlobRequest
+Global___PublishBlobRequest: _TypeAlias = PublishBlobRequest  # noqa: Y015
 
-@typing.final
-class PublishBlobResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PublishBlobResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PUBLISHED_FIELD_NUMBER: builtins.int
-    BLOB_FIELD_NUMBER: builtins.int
-    @property
-    def published(self) -> quorate.v1.publisher_pb2.Published: ...
-    @property
-    def blob(self) -> global___Blob: ...
+    PUBLISHED_FIELD_NUMBER: _builtins.int
+    BLOB_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def published(self) -> _publisher_pb2.Published: ...
+    @_builtins.property
+    def blob(self) -> Global___Blob: ...
     def __init__(
         self,
         *,
-        published: quorate.v1.publisher_pb2.Published | None = ...,
-        blob: global___Blob | None = ...,
+        published: _publisher_pb2.Published | None = ...,
+        blob: Global___Blob | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["blob", b"blob", "published", b"published"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blob", b"blob", "published", b"published"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "published", b"published"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "published", b"published"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PublishBlobResponse = PublishBlobResponse
+Global___PublishBlobResponse: _TypeAlias = PublishBlobResponse  # noqa: Y015
 
-@typing.final
-class Blob(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Blob(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SHA256_FIELD_NUMBER: builtins.int
-    SIZE_FIELD_NUMBER: builtins.int
-    sha256: builtins.str
-    size: builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    sha256: _builtins.str
+    size: _builtins.int
     def __init__(
         self,
         *,
-        sha256: builtins.str = ...,
-        size: builtins.int = ...,
+        sha256: _builtins.str = ...,
+        size: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["sha256", b"sha256", "size", b"size"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["sha256", b"sha256", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Blob = Blob
+Global___Blob: _TypeAlias = Blob  # noqa: Y015
 
-@typing.final
-class ReadBlobRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReadBlobRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGE_ID_FIELD_NUMBER: builtins.int
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    OFFSET_FIELD_NUMBER: builtins.int
-    LENGTH_FIELD_NUMBER: builtins.int
-    message_id: builtins.str
-    subscription: builtins.str
-    offset: builtins.int
-    length: builtins.int
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
+    subscription: _builtins.str
+    offset: _builtins.int
+    length: _builtins.int
     def __init__(
         self,
         *,
-        message_id: builtins.str = ...,
-        subscription: builtins.str = ...,
-        offset: builtins.int = ...,
-        length: builtins.int | None = ...,
+        message_id: _builtins.str = ...,
+        subscription: _builtins.str = ...,
+        offset: _builtins.int = ...,
+        length: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_length", b"_length", "length", b"length"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_length", b"_length", "length", b"length", "message_id", b"message_id", "offset", b"offset", "subscription", b"subscription"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_length", b"_length"]) -> typing.Literal["length"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_length", b"_length", "length", b"length"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_length", b"_length", "length", b"length", "message_id", b"message_id", "offset", b"offset", "subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__length: _TypeAlias = _typing.Literal["length"]  # noqa: Y015
+    _WhichOneofArgType__length: _TypeAlias = _typing.Literal["_length", b"_length"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__length) -> _WhichOneofReturnType__length | None: ...
 
-global___ReadBlobRequest = ReadBlobRequest
+Global___ReadBlobRequest: _TypeAlias = ReadBlobRequest  # noqa: Y015
 
-@typing.final
-class ReadBlobResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReadBlobResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BLOB_FIELD_NUMBER: builtins.int
-    OFFSET_FIELD_NUMBER: builtins.int
-    CHUNK_FIELD_NUMBER: builtins.int
-    END_FIELD_NUMBER: builtins.int
-    offset: builtins.int
-    chunk: builtins.bytes
-    end: builtins.int
-    @property
-    def blob(self) -> global___Blob: ...
+    BLOB_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    CHUNK_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    chunk: _builtins.bytes
+    end: _builtins.int
+    @_builtins.property
+    def blob(self) -> Global___Blob: ...
     def __init__(
         self,
         *,
-        blob: global___Blob | None = ...,
-        offset: builtins.int = ...,
-        chunk: builtins.bytes = ...,
-        end: builtins.int = ...,
+        blob: Global___Blob | None = ...,
+        offset: _builtins.int = ...,
+        chunk: _builtins.bytes = ...,
+        end: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["blob", b"blob"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blob", b"blob", "chunk", b"chunk", "end", b"end", "offset", b"offset"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob", b"blob", "chunk", b"chunk", "end", b"end", "offset", b"offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReadBlobResponse = ReadBlobResponse
+Global___ReadBlobResponse: _TypeAlias = ReadBlobResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from quorate.v1 import blob_pb2 as quorate_dot_v1_dot_blob__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quorate/v1/blob_pb2_grpc.py depends on'
+        + ' but the generated code in quorate/v1/blob_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class BlobServiceStub(object):
+class BlobServiceStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -46,7 +46,7 @@ class BlobServiceStub(object):
                 _registered_method=True)
 
 
-class BlobServiceServicer(object):
+class BlobServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def PublishBlob(self, request_iterator, context):
@@ -82,7 +82,7 @@ def add_BlobServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class BlobService(object):
+class BlobService:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

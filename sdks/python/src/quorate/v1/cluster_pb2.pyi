@@ -3,898 +3,1068 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import quorate.v1.forecast_pb2
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from quorate.v1 import forecast_pb2 as _forecast_pb2
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class GetClusterRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
+
+@_typing.final
+class GetClusterRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetClusterRequest = GetClusterRequest
+Global___GetClusterRequest: _TypeAlias = GetClusterRequest  # noqa: Y015
 
-@typing.final
-class GetClusterResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetClusterResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    @property
-    def cluster(self) -> global___ClusterMap: ...
-    def __init__(
-        self,
-        *,
-        cluster: global___ClusterMap | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["cluster", b"cluster"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster"]) -> None: ...
-
-global___GetClusterResponse = GetClusterResponse
-
-@typing.final
-class WatchClusterRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    CHANGES_FIELD_NUMBER: builtins.int
-    ONLY_TOPICS_FIELD_NUMBER: builtins.int
-    TOPICS_FIELD_NUMBER: builtins.int
-    changes: builtins.bool
-    only_topics: builtins.bool
-    @property
-    def topics(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def cluster(self) -> Global___ClusterMap: ...
     def __init__(
         self,
         *,
-        changes: builtins.bool = ...,
-        only_topics: builtins.bool = ...,
-        topics: collections.abc.Iterable[builtins.str] | None = ...,
+        cluster: Global___ClusterMap | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["changes", b"changes", "only_topics", b"only_topics", "topics", b"topics"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WatchClusterRequest = WatchClusterRequest
+Global___GetClusterResponse: _TypeAlias = GetClusterResponse  # noqa: Y015
 
-@typing.final
-class WatchClusterResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WatchClusterRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    CHANGES_FIELD_NUMBER: builtins.int
-    REMOVED_TOPICS_FIELD_NUMBER: builtins.int
-    @property
-    def cluster(self) -> global___ClusterMap: ...
-    @property
-    def changes(self) -> global___ClusterMap: ...
-    @property
-    def removed_topics(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    CHANGES_FIELD_NUMBER: _builtins.int
+    ONLY_TOPICS_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
+    changes: _builtins.bool
+    only_topics: _builtins.bool
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        cluster: global___ClusterMap | None = ...,
-        changes: global___ClusterMap | None = ...,
-        removed_topics: collections.abc.Iterable[builtins.str] | None = ...,
+        changes: _builtins.bool = ...,
+        only_topics: _builtins.bool = ...,
+        topics: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["changes", b"changes", "cluster", b"cluster"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["changes", b"changes", "cluster", b"cluster", "removed_topics", b"removed_topics"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "only_topics", b"only_topics", "topics", b"topics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WatchClusterResponse = WatchClusterResponse
+Global___WatchClusterRequest: _TypeAlias = WatchClusterRequest  # noqa: Y015
 
-@typing.final
-class ClusterMap(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WatchClusterResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    NODES_FIELD_NUMBER: builtins.int
-    TOPICS_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    METADATA_LEADER_NODE_ID_FIELD_NUMBER: builtins.int
-    CLUSTER_ID_FIELD_NUMBER: builtins.int
-    cluster: builtins.str
-    version: builtins.int
-    node_id: builtins.int
-    metadata_leader_node_id: builtins.int
-    cluster_id: builtins.str
-    @property
-    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Node]: ...
-    @property
-    def topics(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TopicPlacement]: ...
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    REMOVED_TOPICS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def cluster(self) -> Global___ClusterMap: ...
+    @_builtins.property
+    def changes(self) -> Global___ClusterMap: ...
+    @_builtins.property
+    def removed_topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        cluster: builtins.str = ...,
-        version: builtins.int = ...,
-        nodes: collections.abc.Iterable[global___Node] | None = ...,
-        topics: collections.abc.Iterable[global___TopicPlacement] | None = ...,
-        node_id: builtins.int = ...,
-        metadata_leader_node_id: builtins.int = ...,
-        cluster_id: builtins.str = ...,
+        cluster: Global___ClusterMap | None = ...,
+        changes: Global___ClusterMap | None = ...,
+        removed_topics: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "cluster_id", b"cluster_id", "metadata_leader_node_id", b"metadata_leader_node_id", "node_id", b"node_id", "nodes", b"nodes", "topics", b"topics", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "cluster", b"cluster"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "cluster", b"cluster", "removed_topics", b"removed_topics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterMap = ClusterMap
+Global___WatchClusterResponse: _TypeAlias = WatchClusterResponse  # noqa: Y015
 
-@typing.final
-class Node(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ClusterMap(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    REACHABLE_FIELD_NUMBER: builtins.int
-    METADATA_VOTER_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    DRAINING_FIELD_NUMBER: builtins.int
-    node_id: builtins.int
-    address: builtins.str
-    reachable: builtins.bool
-    metadata_voter: builtins.bool
-    zone: builtins.str
-    draining: builtins.bool
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    METADATA_LEADER_NODE_ID_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.str
+    version: _builtins.int
+    node_id: _builtins.int
+    metadata_leader_node_id: _builtins.int
+    cluster_id: _builtins.str
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]: ...
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPlacement]: ...
     def __init__(
         self,
         *,
-        node_id: builtins.int = ...,
-        address: builtins.str = ...,
-        reachable: builtins.bool = ...,
-        metadata_voter: builtins.bool = ...,
-        zone: builtins.str = ...,
-        draining: builtins.bool = ...,
+        cluster: _builtins.str = ...,
+        version: _builtins.int = ...,
+        nodes: _abc.Iterable[Global___Node] | None = ...,
+        topics: _abc.Iterable[Global___TopicPlacement] | None = ...,
+        node_id: _builtins.int = ...,
+        metadata_leader_node_id: _builtins.int = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "draining", b"draining", "metadata_voter", b"metadata_voter", "node_id", b"node_id", "reachable", b"reachable", "zone", b"zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "cluster_id", b"cluster_id", "metadata_leader_node_id", b"metadata_leader_node_id", "node_id", b"node_id", "nodes", b"nodes", "topics", b"topics", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Node = Node
+Global___ClusterMap: _TypeAlias = ClusterMap  # noqa: Y015
 
-@typing.final
-class TopicPlacement(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Node(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    TOPIC_ID_FIELD_NUMBER: builtins.int
-    PARTITIONS_FIELD_NUMBER: builtins.int
-    MAX_MESSAGE_BYTES_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    topic_id: builtins.int
-    max_message_bytes: builtins.int
-    @property
-    def partitions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PartitionPlacement]: ...
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    REACHABLE_FIELD_NUMBER: _builtins.int
+    METADATA_VOTER_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    DRAINING_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    address: _builtins.str
+    reachable: _builtins.bool
+    metadata_voter: _builtins.bool
+    zone: _builtins.str
+    draining: _builtins.bool
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        topic_id: builtins.int = ...,
-        partitions: collections.abc.Iterable[global___PartitionPlacement] | None = ...,
-        max_message_bytes: builtins.int = ...,
+        node_id: _builtins.int = ...,
+        address: _builtins.str = ...,
+        reachable: _builtins.bool = ...,
+        metadata_voter: _builtins.bool = ...,
+        zone: _builtins.str = ...,
+        draining: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["max_message_bytes", b"max_message_bytes", "name", b"name", "partitions", b"partitions", "topic_id", b"topic_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "draining", b"draining", "metadata_voter", b"metadata_voter", "node_id", b"node_id", "reachable", b"reachable", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TopicPlacement = TopicPlacement
+Global___Node: _TypeAlias = Node  # noqa: Y015
 
-@typing.final
-class PartitionPlacement(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TopicPlacement(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PARTITION_FIELD_NUMBER: builtins.int
-    REPLICA_NODE_IDS_FIELD_NUMBER: builtins.int
-    LEADER_NODE_ID_FIELD_NUMBER: builtins.int
-    LEADER_TERM_FIELD_NUMBER: builtins.int
-    partition: builtins.int
-    leader_node_id: builtins.int
-    leader_term: builtins.int
-    @property
-    def replica_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    MAX_MESSAGE_BYTES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    topic_id: _builtins.int
+    max_message_bytes: _builtins.int
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionPlacement]: ...
     def __init__(
         self,
         *,
-        partition: builtins.int = ...,
-        replica_node_ids: collections.abc.Iterable[builtins.int] | None = ...,
-        leader_node_id: builtins.int = ...,
-        leader_term: builtins.int = ...,
+        name: _builtins.str = ...,
+        topic_id: _builtins.int = ...,
+        partitions: _abc.Iterable[Global___PartitionPlacement] | None = ...,
+        max_message_bytes: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["leader_node_id", b"leader_node_id", "leader_term", b"leader_term", "partition", b"partition", "replica_node_ids", b"replica_node_ids"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_message_bytes", b"max_message_bytes", "name", b"name", "partitions", b"partitions", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PartitionPlacement = PartitionPlacement
+Global___TopicPlacement: _TypeAlias = TopicPlacement  # noqa: Y015
 
-@typing.final
-class TransferLeaderRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PartitionPlacement(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    TARGET_NODE_ID_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    partition: builtins.int
-    target_node_id: builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    REPLICA_NODE_IDS_FIELD_NUMBER: _builtins.int
+    LEADER_NODE_ID_FIELD_NUMBER: _builtins.int
+    LEADER_TERM_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    leader_node_id: _builtins.int
+    leader_term: _builtins.int
+    @_builtins.property
+    def replica_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        partition: builtins.int = ...,
-        target_node_id: builtins.int = ...,
+        partition: _builtins.int = ...,
+        replica_node_ids: _abc.Iterable[_builtins.int] | None = ...,
+        leader_node_id: _builtins.int = ...,
+        leader_term: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["partition", b"partition", "target_node_id", b"target_node_id", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leader_node_id", b"leader_node_id", "leader_term", b"leader_term", "partition", b"partition", "replica_node_ids", b"replica_node_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TransferLeaderRequest = TransferLeaderRequest
+Global___PartitionPlacement: _TypeAlias = PartitionPlacement  # noqa: Y015
 
-@typing.final
-class TransferLeaderResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TransferLeaderRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LEADER_NODE_ID_FIELD_NUMBER: builtins.int
-    leader_node_id: builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    TARGET_NODE_ID_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    partition: _builtins.int
+    target_node_id: _builtins.int
     def __init__(
         self,
         *,
-        leader_node_id: builtins.int = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int = ...,
+        target_node_id: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["leader_node_id", b"leader_node_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition", "target_node_id", b"target_node_id", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TransferLeaderResponse = TransferLeaderResponse
+Global___TransferLeaderRequest: _TypeAlias = TransferLeaderRequest  # noqa: Y015
 
-@typing.final
-class GetStatusRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TransferLeaderResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___GetStatusRequest = GetStatusRequest
-
-@typing.final
-class GetStatusResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    CLUSTER_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    METADATA_LEADER_NODE_ID_FIELD_NUMBER: builtins.int
-    NODES_FIELD_NUMBER: builtins.int
-    PARTITIONS_FIELD_NUMBER: builtins.int
-    CONDITIONS_FIELD_NUMBER: builtins.int
-    LEADER_ZONE_FIELD_NUMBER: builtins.int
-    KAFKA_READS_IN_ZONE_FIELD_NUMBER: builtins.int
-    FEATURE_LEVEL_FIELD_NUMBER: builtins.int
-    UPGRADE_HELD_FIELD_NUMBER: builtins.int
-    cluster: builtins.str
-    version: builtins.int
-    metadata_leader_node_id: builtins.int
-    partitions: builtins.int
-    leader_zone: builtins.str
-    kafka_reads_in_zone: builtins.bool
-    feature_level: builtins.int
-    upgrade_held: builtins.bool
-    @property
-    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeStatus]: ...
-    @property
-    def conditions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PartitionCondition]: ...
+    LEADER_NODE_ID_FIELD_NUMBER: _builtins.int
+    leader_node_id: _builtins.int
     def __init__(
         self,
         *,
-        cluster: builtins.str = ...,
-        version: builtins.int = ...,
-        metadata_leader_node_id: builtins.int = ...,
-        nodes: collections.abc.Iterable[global___NodeStatus] | None = ...,
-        partitions: builtins.int = ...,
-        conditions: collections.abc.Iterable[global___PartitionCondition] | None = ...,
-        leader_zone: builtins.str = ...,
-        kafka_reads_in_zone: builtins.bool = ...,
-        feature_level: builtins.int = ...,
-        upgrade_held: builtins.bool = ...,
+        leader_node_id: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "conditions", b"conditions", "feature_level", b"feature_level", "kafka_reads_in_zone", b"kafka_reads_in_zone", "leader_zone", b"leader_zone", "metadata_leader_node_id", b"metadata_leader_node_id", "nodes", b"nodes", "partitions", b"partitions", "upgrade_held", b"upgrade_held", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leader_node_id", b"leader_node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetStatusResponse = GetStatusResponse
+Global___TransferLeaderResponse: _TypeAlias = TransferLeaderResponse  # noqa: Y015
 
-@typing.final
-class FinishUpgradeRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetStatusRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___FinishUpgradeRequest = FinishUpgradeRequest
+Global___GetStatusRequest: _TypeAlias = GetStatusRequest  # noqa: Y015
 
-@typing.final
-class FinishUpgradeResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetStatusResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FEATURE_LEVEL_FIELD_NUMBER: builtins.int
-    feature_level: builtins.int
-    def __init__(
-        self,
-        *,
-        feature_level: builtins.int = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["feature_level", b"feature_level"]) -> None: ...
-
-global___FinishUpgradeResponse = FinishUpgradeResponse
-
-@typing.final
-class UpdateZonesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    LEADER_ZONE_FIELD_NUMBER: builtins.int
-    KAFKA_READS_IN_ZONE_FIELD_NUMBER: builtins.int
-    leader_zone: builtins.str
-    kafka_reads_in_zone: builtins.bool
-    def __init__(
-        self,
-        *,
-        leader_zone: builtins.str | None = ...,
-        kafka_reads_in_zone: builtins.bool | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_kafka_reads_in_zone", b"_kafka_reads_in_zone", "_leader_zone", b"_leader_zone", "kafka_reads_in_zone", b"kafka_reads_in_zone", "leader_zone", b"leader_zone"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_kafka_reads_in_zone", b"_kafka_reads_in_zone", "_leader_zone", b"_leader_zone", "kafka_reads_in_zone", b"kafka_reads_in_zone", "leader_zone", b"leader_zone"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_kafka_reads_in_zone", b"_kafka_reads_in_zone"]) -> typing.Literal["kafka_reads_in_zone"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_leader_zone", b"_leader_zone"]) -> typing.Literal["leader_zone"] | None: ...
-
-global___UpdateZonesRequest = UpdateZonesRequest
-
-@typing.final
-class UpdateZonesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___UpdateZonesResponse = UpdateZonesResponse
-
-@typing.final
-class NodeStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NODE_ID_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    ANSWERS_FIELD_NUMBER: builtins.int
-    DRAINING_FIELD_NUMBER: builtins.int
-    SUCCESSOR_NODE_ID_FIELD_NUMBER: builtins.int
-    REPLICAS_FIELD_NUMBER: builtins.int
-    LEADS_FIELD_NUMBER: builtins.int
-    DISK_BYTES_FIELD_NUMBER: builtins.int
-    DISK_FREE_BYTES_FIELD_NUMBER: builtins.int
-    STARTED_MS_FIELD_NUMBER: builtins.int
-    DISK_IS_SLOW_FIELD_NUMBER: builtins.int
-    DIVERGED_COPIES_FIELD_NUMBER: builtins.int
-    DISK_FULL_IN_FIELD_NUMBER: builtins.int
-    CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: builtins.int
-    CERTIFICATE_PROBLEM_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    FEATURE_LEVEL_FIELD_NUMBER: builtins.int
-    TASK_FAILURES_FIELD_NUMBER: builtins.int
-    node_id: builtins.int
-    address: builtins.str
-    zone: builtins.str
-    answers: builtins.bool
-    draining: builtins.bool
-    successor_node_id: builtins.int
-    replicas: builtins.int
-    leads: builtins.int
-    disk_bytes: builtins.int
-    disk_free_bytes: builtins.int
-    started_ms: builtins.int
-    disk_is_slow: builtins.bool
-    certificate_expires_ms: builtins.int
-    certificate_problem: builtins.str
-    version: builtins.str
-    feature_level: builtins.int
-    @property
-    def diverged_copies(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___DivergedCopy]: ...
-    @property
-    def disk_full_in(self) -> quorate.v1.forecast_pb2.Forecast: ...
-    @property
-    def task_failures(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TaskFailure]: ...
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    METADATA_LEADER_NODE_ID_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    CONDITIONS_FIELD_NUMBER: _builtins.int
+    LEADER_ZONE_FIELD_NUMBER: _builtins.int
+    KAFKA_READS_IN_ZONE_FIELD_NUMBER: _builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    UPGRADE_HELD_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.str
+    version: _builtins.int
+    metadata_leader_node_id: _builtins.int
+    partitions: _builtins.int
+    leader_zone: _builtins.str
+    kafka_reads_in_zone: _builtins.bool
+    feature_level: _builtins.int
+    upgrade_held: _builtins.bool
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeStatus]: ...
+    @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionCondition]: ...
     def __init__(
         self,
         *,
-        node_id: builtins.int = ...,
-        address: builtins.str = ...,
-        zone: builtins.str = ...,
-        answers: builtins.bool = ...,
-        draining: builtins.bool = ...,
-        successor_node_id: builtins.int = ...,
-        replicas: builtins.int = ...,
-        leads: builtins.int = ...,
-        disk_bytes: builtins.int = ...,
-        disk_free_bytes: builtins.int = ...,
-        started_ms: builtins.int = ...,
-        disk_is_slow: builtins.bool = ...,
-        diverged_copies: collections.abc.Iterable[global___DivergedCopy] | None = ...,
-        disk_full_in: quorate.v1.forecast_pb2.Forecast | None = ...,
-        certificate_expires_ms: builtins.int = ...,
-        certificate_problem: builtins.str = ...,
-        version: builtins.str = ...,
-        feature_level: builtins.int = ...,
-        task_failures: collections.abc.Iterable[global___TaskFailure] | None = ...,
+        cluster: _builtins.str = ...,
+        version: _builtins.int = ...,
+        metadata_leader_node_id: _builtins.int = ...,
+        nodes: _abc.Iterable[Global___NodeStatus] | None = ...,
+        partitions: _builtins.int = ...,
+        conditions: _abc.Iterable[Global___PartitionCondition] | None = ...,
+        leader_zone: _builtins.str = ...,
+        kafka_reads_in_zone: _builtins.bool = ...,
+        feature_level: _builtins.int = ...,
+        upgrade_held: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["disk_full_in", b"disk_full_in"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "answers", b"answers", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "disk_full_in", b"disk_full_in", "disk_is_slow", b"disk_is_slow", "diverged_copies", b"diverged_copies", "draining", b"draining", "feature_level", b"feature_level", "leads", b"leads", "node_id", b"node_id", "replicas", b"replicas", "started_ms", b"started_ms", "successor_node_id", b"successor_node_id", "task_failures", b"task_failures", "version", b"version", "zone", b"zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "conditions", b"conditions", "feature_level", b"feature_level", "kafka_reads_in_zone", b"kafka_reads_in_zone", "leader_zone", b"leader_zone", "metadata_leader_node_id", b"metadata_leader_node_id", "nodes", b"nodes", "partitions", b"partitions", "upgrade_held", b"upgrade_held", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NodeStatus = NodeStatus
+Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
 
-@typing.final
-class TaskFailure(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class FinishUpgradeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TASK_FIELD_NUMBER: builtins.int
-    SUBJECT_FIELD_NUMBER: builtins.int
-    SUBJECT_COUNT_FIELD_NUMBER: builtins.int
-    CAUSE_FIELD_NUMBER: builtins.int
-    AGE_FIELD_NUMBER: builtins.int
-    PANICKED_FIELD_NUMBER: builtins.int
-    task: builtins.str
-    subject: builtins.str
-    subject_count: builtins.int
-    cause: builtins.str
-    panicked: builtins.bool
-    @property
-    def age(self) -> google.protobuf.duration_pb2.Duration: ...
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FinishUpgradeRequest: _TypeAlias = FinishUpgradeRequest  # noqa: Y015
+
+@_typing.final
+class FinishUpgradeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    feature_level: _builtins.int
     def __init__(
         self,
         *,
-        task: builtins.str = ...,
-        subject: builtins.str = ...,
-        subject_count: builtins.int = ...,
-        cause: builtins.str = ...,
-        age: google.protobuf.duration_pb2.Duration | None = ...,
-        panicked: builtins.bool = ...,
+        feature_level: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["age", b"age"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["age", b"age", "cause", b"cause", "panicked", b"panicked", "subject", b"subject", "subject_count", b"subject_count", "task", b"task"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["feature_level", b"feature_level"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TaskFailure = TaskFailure
+Global___FinishUpgradeResponse: _TypeAlias = FinishUpgradeResponse  # noqa: Y015
 
-@typing.final
-class DivergedCopy(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class UpdateZonesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    TIME_MS_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    time_ms: builtins.int
+    LEADER_ZONE_FIELD_NUMBER: _builtins.int
+    KAFKA_READS_IN_ZONE_FIELD_NUMBER: _builtins.int
+    leader_zone: _builtins.str
+    kafka_reads_in_zone: _builtins.bool
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        time_ms: builtins.int = ...,
+        leader_zone: _builtins.str | None = ...,
+        kafka_reads_in_zone: _builtins.bool | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "time_ms", b"time_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_kafka_reads_in_zone", b"_kafka_reads_in_zone", "_leader_zone", b"_leader_zone", "kafka_reads_in_zone", b"kafka_reads_in_zone", "leader_zone", b"leader_zone"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_kafka_reads_in_zone", b"_kafka_reads_in_zone", "_leader_zone", b"_leader_zone", "kafka_reads_in_zone", b"kafka_reads_in_zone", "leader_zone", b"leader_zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__kafka_reads_in_zone: _TypeAlias = _typing.Literal["kafka_reads_in_zone"]  # noqa: Y015
+    _WhichOneofArgType__kafka_reads_in_zone: _TypeAlias = _typing.Literal["_kafka_reads_in_zone", b"_kafka_reads_in_zone"]  # noqa: Y015
+    _WhichOneofReturnType__leader_zone: _TypeAlias = _typing.Literal["leader_zone"]  # noqa: Y015
+    _WhichOneofArgType__leader_zone: _TypeAlias = _typing.Literal["_leader_zone", b"_leader_zone"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__kafka_reads_in_zone) -> _WhichOneofReturnType__kafka_reads_in_zone | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__leader_zone) -> _WhichOneofReturnType__leader_zone | None: ...
 
-global___DivergedCopy = DivergedCopy
+Global___UpdateZonesRequest: _TypeAlias = UpdateZonesRequest  # noqa: Y015
 
-@typing.final
-class PartitionCondition(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class UpdateZonesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    REPLICA_NODE_IDS_FIELD_NUMBER: builtins.int
-    LEADER_NODE_ID_FIELD_NUMBER: builtins.int
-    LAGGING_NODE_IDS_FIELD_NUMBER: builtins.int
-    MOVE_FIELD_NUMBER: builtins.int
-    DIFFERING_NODE_IDS_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    partition: builtins.int
-    leader_node_id: builtins.int
-    @property
-    def replica_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def lagging_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def move(self) -> global___ReplicaMove: ...
-    @property
-    def differing_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateZonesResponse: _TypeAlias = UpdateZonesResponse  # noqa: Y015
+
+@_typing.final
+class NodeStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    ANSWERS_FIELD_NUMBER: _builtins.int
+    DRAINING_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_NODE_ID_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    LEADS_FIELD_NUMBER: _builtins.int
+    DISK_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_FREE_BYTES_FIELD_NUMBER: _builtins.int
+    STARTED_MS_FIELD_NUMBER: _builtins.int
+    DISK_IS_SLOW_FIELD_NUMBER: _builtins.int
+    DIVERGED_COPIES_FIELD_NUMBER: _builtins.int
+    DISK_FULL_IN_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_PROBLEM_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    TASK_FAILURES_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    address: _builtins.str
+    zone: _builtins.str
+    answers: _builtins.bool
+    draining: _builtins.bool
+    successor_node_id: _builtins.int
+    replicas: _builtins.int
+    leads: _builtins.int
+    disk_bytes: _builtins.int
+    disk_free_bytes: _builtins.int
+    started_ms: _builtins.int
+    disk_is_slow: _builtins.bool
+    certificate_expires_ms: _builtins.int
+    certificate_problem: _builtins.str
+    version: _builtins.str
+    feature_level: _builtins.int
+    @_builtins.property
+    def diverged_copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___DivergedCopy]: ...
+    @_builtins.property
+    def disk_full_in(self) -> _forecast_pb2.Forecast: ...
+    @_builtins.property
+    def task_failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskFailure]: ...
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        partition: builtins.int = ...,
-        replica_node_ids: collections.abc.Iterable[builtins.int] | None = ...,
-        leader_node_id: builtins.int = ...,
-        lagging_node_ids: collections.abc.Iterable[builtins.int] | None = ...,
-        move: global___ReplicaMove | None = ...,
-        differing_node_ids: collections.abc.Iterable[builtins.int] | None = ...,
+        node_id: _builtins.int = ...,
+        address: _builtins.str = ...,
+        zone: _builtins.str = ...,
+        answers: _builtins.bool = ...,
+        draining: _builtins.bool = ...,
+        successor_node_id: _builtins.int = ...,
+        replicas: _builtins.int = ...,
+        leads: _builtins.int = ...,
+        disk_bytes: _builtins.int = ...,
+        disk_free_bytes: _builtins.int = ...,
+        started_ms: _builtins.int = ...,
+        disk_is_slow: _builtins.bool = ...,
+        diverged_copies: _abc.Iterable[Global___DivergedCopy] | None = ...,
+        disk_full_in: _forecast_pb2.Forecast | None = ...,
+        certificate_expires_ms: _builtins.int = ...,
+        certificate_problem: _builtins.str = ...,
+        version: _builtins.str = ...,
+        feature_level: _builtins.int = ...,
+        task_failures: _abc.Iterable[Global___TaskFailure] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["move", b"move"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["differing_node_ids", b"differing_node_ids", "lagging_node_ids", b"lagging_node_ids", "leader_node_id", b"leader_node_id", "move", b"move", "partition", b"partition", "replica_node_ids", b"replica_node_ids", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["disk_full_in", b"disk_full_in"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "answers", b"answers", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "disk_full_in", b"disk_full_in", "disk_is_slow", b"disk_is_slow", "diverged_copies", b"diverged_copies", "draining", b"draining", "feature_level", b"feature_level", "leads", b"leads", "node_id", b"node_id", "replicas", b"replicas", "started_ms", b"started_ms", "successor_node_id", b"successor_node_id", "task_failures", b"task_failures", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PartitionCondition = PartitionCondition
+Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
 
-@typing.final
-class ReplicaMove(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TaskFailure(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TO_NODE_ID_FIELD_NUMBER: builtins.int
-    FROM_NODE_ID_FIELD_NUMBER: builtins.int
-    ENTRIES_BEHIND_FIELD_NUMBER: builtins.int
-    TURNED_BACK_FIELD_NUMBER: builtins.int
-    PERCENT_COPIED_FIELD_NUMBER: builtins.int
-    to_node_id: builtins.int
-    from_node_id: builtins.int
-    entries_behind: builtins.int
-    turned_back: builtins.bool
-    percent_copied: builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    SUBJECT_COUNT_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    AGE_FIELD_NUMBER: _builtins.int
+    PANICKED_FIELD_NUMBER: _builtins.int
+    task: _builtins.str
+    subject: _builtins.str
+    subject_count: _builtins.int
+    cause: _builtins.str
+    panicked: _builtins.bool
+    @_builtins.property
+    def age(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        to_node_id: builtins.int = ...,
-        from_node_id: builtins.int = ...,
-        entries_behind: builtins.int = ...,
-        turned_back: builtins.bool = ...,
-        percent_copied: builtins.int | None = ...,
+        task: _builtins.str = ...,
+        subject: _builtins.str = ...,
+        subject_count: _builtins.int = ...,
+        cause: _builtins.str = ...,
+        age: _duration_pb2.Duration | None = ...,
+        panicked: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_percent_copied", b"_percent_copied", "percent_copied", b"percent_copied"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_percent_copied", b"_percent_copied", "entries_behind", b"entries_behind", "from_node_id", b"from_node_id", "percent_copied", b"percent_copied", "to_node_id", b"to_node_id", "turned_back", b"turned_back"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_percent_copied", b"_percent_copied"]) -> typing.Literal["percent_copied"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["age", b"age"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age", b"age", "cause", b"cause", "panicked", b"panicked", "subject", b"subject", "subject_count", b"subject_count", "task", b"task"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReplicaMove = ReplicaMove
+Global___TaskFailure: _TypeAlias = TaskFailure  # noqa: Y015
 
-@typing.final
-class MoveReplicaRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DivergedCopy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    FROM_NODE_ID_FIELD_NUMBER: builtins.int
-    TO_NODE_ID_FIELD_NUMBER: builtins.int
-    TURN_BACK_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    partition: builtins.int
-    from_node_id: builtins.int
-    to_node_id: builtins.int
-    turn_back: builtins.bool
+    NAME_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    time_ms: _builtins.int
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        partition: builtins.int = ...,
-        from_node_id: builtins.int = ...,
-        to_node_id: builtins.int = ...,
-        turn_back: builtins.bool = ...,
+        name: _builtins.str = ...,
+        time_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["from_node_id", b"from_node_id", "partition", b"partition", "to_node_id", b"to_node_id", "topic", b"topic", "turn_back", b"turn_back"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "time_ms", b"time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MoveReplicaRequest = MoveReplicaRequest
+Global___DivergedCopy: _TypeAlias = DivergedCopy  # noqa: Y015
 
-@typing.final
-class MoveReplicaResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PartitionCondition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___MoveReplicaResponse = MoveReplicaResponse
-
-@typing.final
-class PlanMovesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___PlanMovesRequest = PlanMovesRequest
-
-@typing.final
-class PlanMovesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    MOVES_FIELD_NUMBER: builtins.int
-    @property
-    def moves(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PlannedMove]: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    REPLICA_NODE_IDS_FIELD_NUMBER: _builtins.int
+    LEADER_NODE_ID_FIELD_NUMBER: _builtins.int
+    LAGGING_NODE_IDS_FIELD_NUMBER: _builtins.int
+    MOVE_FIELD_NUMBER: _builtins.int
+    DIFFERING_NODE_IDS_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    partition: _builtins.int
+    leader_node_id: _builtins.int
+    @_builtins.property
+    def replica_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def lagging_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def move(self) -> Global___ReplicaMove: ...
+    @_builtins.property
+    def differing_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        moves: collections.abc.Iterable[global___PlannedMove] | None = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int = ...,
+        replica_node_ids: _abc.Iterable[_builtins.int] | None = ...,
+        leader_node_id: _builtins.int = ...,
+        lagging_node_ids: _abc.Iterable[_builtins.int] | None = ...,
+        move: Global___ReplicaMove | None = ...,
+        differing_node_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["moves", b"moves"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["move", b"move"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["differing_node_ids", b"differing_node_ids", "lagging_node_ids", b"lagging_node_ids", "leader_node_id", b"leader_node_id", "move", b"move", "partition", b"partition", "replica_node_ids", b"replica_node_ids", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PlanMovesResponse = PlanMovesResponse
+Global___PartitionCondition: _TypeAlias = PartitionCondition  # noqa: Y015
 
-@typing.final
-class PlannedMove(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReplicaMove(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    FROM_NODE_ID_FIELD_NUMBER: builtins.int
-    TO_NODE_ID_FIELD_NUMBER: builtins.int
-    LEADERSHIP_ONLY_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    partition: builtins.int
-    from_node_id: builtins.int
-    to_node_id: builtins.int
-    leadership_only: builtins.bool
+    TO_NODE_ID_FIELD_NUMBER: _builtins.int
+    FROM_NODE_ID_FIELD_NUMBER: _builtins.int
+    ENTRIES_BEHIND_FIELD_NUMBER: _builtins.int
+    TURNED_BACK_FIELD_NUMBER: _builtins.int
+    PERCENT_COPIED_FIELD_NUMBER: _builtins.int
+    to_node_id: _builtins.int
+    from_node_id: _builtins.int
+    entries_behind: _builtins.int
+    turned_back: _builtins.bool
+    percent_copied: _builtins.int
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        partition: builtins.int = ...,
-        from_node_id: builtins.int = ...,
-        to_node_id: builtins.int = ...,
-        leadership_only: builtins.bool = ...,
+        to_node_id: _builtins.int = ...,
+        from_node_id: _builtins.int = ...,
+        entries_behind: _builtins.int = ...,
+        turned_back: _builtins.bool = ...,
+        percent_copied: _builtins.int | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["from_node_id", b"from_node_id", "leadership_only", b"leadership_only", "partition", b"partition", "to_node_id", b"to_node_id", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_percent_copied", b"_percent_copied", "percent_copied", b"percent_copied"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_percent_copied", b"_percent_copied", "entries_behind", b"entries_behind", "from_node_id", b"from_node_id", "percent_copied", b"percent_copied", "to_node_id", b"to_node_id", "turned_back", b"turned_back"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__percent_copied: _TypeAlias = _typing.Literal["percent_copied"]  # noqa: Y015
+    _WhichOneofArgType__percent_copied: _TypeAlias = _typing.Literal["_percent_copied", b"_percent_copied"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__percent_copied) -> _WhichOneofReturnType__percent_copied | None: ...
 
-global___PlannedMove = PlannedMove
+Global___ReplicaMove: _TypeAlias = ReplicaMove  # noqa: Y015
 
-@typing.final
-class DrainNodeRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MoveReplicaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    SUCCESSOR_NODE_ID_FIELD_NUMBER: builtins.int
-    CANCEL_FIELD_NUMBER: builtins.int
-    node_id: builtins.int
-    successor_node_id: builtins.int
-    cancel: builtins.bool
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    FROM_NODE_ID_FIELD_NUMBER: _builtins.int
+    TO_NODE_ID_FIELD_NUMBER: _builtins.int
+    TURN_BACK_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    partition: _builtins.int
+    from_node_id: _builtins.int
+    to_node_id: _builtins.int
+    turn_back: _builtins.bool
     def __init__(
         self,
         *,
-        node_id: builtins.int = ...,
-        successor_node_id: builtins.int = ...,
-        cancel: builtins.bool = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int = ...,
+        from_node_id: _builtins.int = ...,
+        to_node_id: _builtins.int = ...,
+        turn_back: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cancel", b"cancel", "node_id", b"node_id", "successor_node_id", b"successor_node_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_node_id", b"from_node_id", "partition", b"partition", "to_node_id", b"to_node_id", "topic", b"topic", "turn_back", b"turn_back"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DrainNodeRequest = DrainNodeRequest
+Global___MoveReplicaRequest: _TypeAlias = MoveReplicaRequest  # noqa: Y015
 
-@typing.final
-class DrainNodeResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MoveReplicaResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DrainNodeResponse = DrainNodeResponse
+Global___MoveReplicaResponse: _TypeAlias = MoveReplicaResponse  # noqa: Y015
 
-@typing.final
-class RemoveNodeRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NODE_ID_FIELD_NUMBER: builtins.int
-    node_id: builtins.int
-    def __init__(
-        self,
-        *,
-        node_id: builtins.int = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["node_id", b"node_id"]) -> None: ...
-
-global___RemoveNodeRequest = RemoveNodeRequest
-
-@typing.final
-class RemoveNodeResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PlanMovesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RemoveNodeResponse = RemoveNodeResponse
+Global___PlanMovesRequest: _TypeAlias = PlanMovesRequest  # noqa: Y015
 
-@typing.final
-class VerifyClusterRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PlanMovesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    page_token: builtins.str
-    def __init__(
-        self,
-        *,
-        topic: builtins.str = ...,
-        page_token: builtins.str = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_token", b"page_token", "topic", b"topic"]) -> None: ...
-
-global___VerifyClusterRequest = VerifyClusterRequest
-
-@typing.final
-class VerifyClusterResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    PARTITIONS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
-    @property
-    def partitions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___VerifiedPartition]: ...
+    MOVES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedMove]: ...
     def __init__(
         self,
         *,
-        partitions: collections.abc.Iterable[global___VerifiedPartition] | None = ...,
-        next_page_token: builtins.str = ...,
+        moves: _abc.Iterable[Global___PlannedMove] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "partitions", b"partitions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["moves", b"moves"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___VerifyClusterResponse = VerifyClusterResponse
+Global___PlanMovesResponse: _TypeAlias = PlanMovesResponse  # noqa: Y015
 
-@typing.final
-class VerifiedPartition(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PlannedMove(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    DIFFERING_NODE_IDS_FIELD_NUMBER: builtins.int
-    DIFFERING_LOG_INDEX_FIELD_NUMBER: builtins.int
-    REBUILDING_FIELD_NUMBER: builtins.int
-    UNCHECKED_NODE_IDS_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    partition: builtins.int
-    differing_log_index: builtins.int
-    rebuilding: builtins.bool
-    @property
-    def differing_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def unchecked_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    FROM_NODE_ID_FIELD_NUMBER: _builtins.int
+    TO_NODE_ID_FIELD_NUMBER: _builtins.int
+    LEADERSHIP_ONLY_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    partition: _builtins.int
+    from_node_id: _builtins.int
+    to_node_id: _builtins.int
+    leadership_only: _builtins.bool
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        partition: builtins.int = ...,
-        differing_node_ids: collections.abc.Iterable[builtins.int] | None = ...,
-        differing_log_index: builtins.int | None = ...,
-        rebuilding: builtins.bool = ...,
-        unchecked_node_ids: collections.abc.Iterable[builtins.int] | None = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int = ...,
+        from_node_id: _builtins.int = ...,
+        to_node_id: _builtins.int = ...,
+        leadership_only: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_differing_log_index", b"_differing_log_index", "differing_log_index", b"differing_log_index"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_differing_log_index", b"_differing_log_index", "differing_log_index", b"differing_log_index", "differing_node_ids", b"differing_node_ids", "partition", b"partition", "rebuilding", b"rebuilding", "topic", b"topic", "unchecked_node_ids", b"unchecked_node_ids"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_differing_log_index", b"_differing_log_index"]) -> typing.Literal["differing_log_index"] | None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_node_id", b"from_node_id", "leadership_only", b"leadership_only", "partition", b"partition", "to_node_id", b"to_node_id", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___VerifiedPartition = VerifiedPartition
+Global___PlannedMove: _TypeAlias = PlannedMove  # noqa: Y015
 
-@typing.final
-class DeleteDivergedCopiesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DrainNodeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    node_id: builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_NODE_ID_FIELD_NUMBER: _builtins.int
+    CANCEL_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    successor_node_id: _builtins.int
+    cancel: _builtins.bool
     def __init__(
         self,
         *,
-        node_id: builtins.int = ...,
+        node_id: _builtins.int = ...,
+        successor_node_id: _builtins.int = ...,
+        cancel: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["node_id", b"node_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "node_id", b"node_id", "successor_node_id", b"successor_node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteDivergedCopiesRequest = DeleteDivergedCopiesRequest
+Global___DrainNodeRequest: _TypeAlias = DrainNodeRequest  # noqa: Y015
 
-@typing.final
-class DeleteDivergedCopiesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DrainNodeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DELETED_FIELD_NUMBER: builtins.int
-    deleted: builtins.int
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DrainNodeResponse: _TypeAlias = DrainNodeResponse  # noqa: Y015
+
+@_typing.final
+class RemoveNodeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
     def __init__(
         self,
         *,
-        deleted: builtins.int = ...,
+        node_id: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["deleted", b"deleted"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteDivergedCopiesResponse = DeleteDivergedCopiesResponse
+Global___RemoveNodeRequest: _TypeAlias = RemoveNodeRequest  # noqa: Y015
 
-@typing.final
-class EraseClusterRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RemoveNodeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EVERY_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    request_id: builtins.str
-    @property
-    def every(self) -> google.protobuf.duration_pb2.Duration: ...
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveNodeResponse: _TypeAlias = RemoveNodeResponse  # noqa: Y015
+
+@_typing.final
+class VerifyClusterRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    page_token: _builtins.str
     def __init__(
         self,
         *,
-        every: google.protobuf.duration_pb2.Duration | None = ...,
-        request_id: builtins.str = ...,
+        topic: _builtins.str = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["every", b"every"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["every", b"every", "request_id", b"request_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_token", b"page_token", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___EraseClusterRequest = EraseClusterRequest
+Global___VerifyClusterRequest: _TypeAlias = VerifyClusterRequest  # noqa: Y015
 
-@typing.final
-class EraseClusterResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class VerifyClusterResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    number: builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___VerifiedPartition]: ...
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
+        partitions: _abc.Iterable[Global___VerifiedPartition] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["number", b"number"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "partitions", b"partitions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___EraseClusterResponse = EraseClusterResponse
+Global___VerifyClusterResponse: _TypeAlias = VerifyClusterResponse  # noqa: Y015
 
-@typing.final
-class GetErasureRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class VerifiedPartition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___GetErasureRequest = GetErasureRequest
-
-@typing.final
-class GetErasureResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NUMBER_FIELD_NUMBER: builtins.int
-    REQUEST_TIME_FIELD_NUMBER: builtins.int
-    EVERY_FIELD_NUMBER: builtins.int
-    NODES_FIELD_NUMBER: builtins.int
-    number: builtins.int
-    @property
-    def request_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    @property
-    def every(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeErasure]: ...
-    def __init__(
-        self,
-        *,
-        number: builtins.int = ...,
-        request_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        every: google.protobuf.duration_pb2.Duration | None = ...,
-        nodes: collections.abc.Iterable[global___NodeErasure] | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["every", b"every", "request_time", b"request_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["every", b"every", "nodes", b"nodes", "number", b"number", "request_time", b"request_time"]) -> None: ...
-
-global___GetErasureResponse = GetErasureResponse
-
-@typing.final
-class NodeErasure(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NODE_ID_FIELD_NUMBER: builtins.int
-    ANSWERS_FIELD_NUMBER: builtins.int
-    ERASED_FIELD_NUMBER: builtins.int
-    PREPARED_FIELD_NUMBER: builtins.int
-    ACTIVITY_FIELD_NUMBER: builtins.int
-    UNCOMPACTED_PARTITIONS_FIELD_NUMBER: builtins.int
-    SEARCHES_BLOBS_FIELD_NUMBER: builtins.int
-    UNUSED_BLOBS_FIELD_NUMBER: builtins.int
-    node_id: builtins.int
-    answers: builtins.bool
-    erased: builtins.int
-    prepared: builtins.int
-    activity: builtins.str
-    searches_blobs: builtins.bool
-    unused_blobs: builtins.int
-    @property
-    def uncompacted_partitions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    DIFFERING_NODE_IDS_FIELD_NUMBER: _builtins.int
+    DIFFERING_LOG_INDEX_FIELD_NUMBER: _builtins.int
+    REBUILDING_FIELD_NUMBER: _builtins.int
+    UNCHECKED_NODE_IDS_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    partition: _builtins.int
+    differing_log_index: _builtins.int
+    rebuilding: _builtins.bool
+    @_builtins.property
+    def differing_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def unchecked_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        node_id: builtins.int = ...,
-        answers: builtins.bool = ...,
-        erased: builtins.int = ...,
-        prepared: builtins.int = ...,
-        activity: builtins.str = ...,
-        uncompacted_partitions: collections.abc.Iterable[builtins.str] | None = ...,
-        searches_blobs: builtins.bool = ...,
-        unused_blobs: builtins.int = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int = ...,
+        differing_node_ids: _abc.Iterable[_builtins.int] | None = ...,
+        differing_log_index: _builtins.int | None = ...,
+        rebuilding: _builtins.bool = ...,
+        unchecked_node_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["activity", b"activity", "answers", b"answers", "erased", b"erased", "node_id", b"node_id", "prepared", b"prepared", "searches_blobs", b"searches_blobs", "uncompacted_partitions", b"uncompacted_partitions", "unused_blobs", b"unused_blobs"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_differing_log_index", b"_differing_log_index", "differing_log_index", b"differing_log_index"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_differing_log_index", b"_differing_log_index", "differing_log_index", b"differing_log_index", "differing_node_ids", b"differing_node_ids", "partition", b"partition", "rebuilding", b"rebuilding", "topic", b"topic", "unchecked_node_ids", b"unchecked_node_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__differing_log_index: _TypeAlias = _typing.Literal["differing_log_index"]  # noqa: Y015
+    _WhichOneofArgType__differing_log_index: _TypeAlias = _typing.Literal["_differing_log_index", b"_differing_log_index"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__differing_log_index) -> _WhichOneofReturnType__differing_log_index | None: ...
 
-global___NodeErasure = NodeErasure
+Global___VerifiedPartition: _TypeAlias = VerifiedPartition  # noqa: Y015
+
+@_typing.final
+class DeleteDivergedCopiesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteDivergedCopiesRequest: _TypeAlias = DeleteDivergedCopiesRequest  # noqa: Y015
+
+@_typing.final
+class DeleteDivergedCopiesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DELETED_FIELD_NUMBER: _builtins.int
+    deleted: _builtins.int
+    def __init__(
+        self,
+        *,
+        deleted: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteDivergedCopiesResponse: _TypeAlias = DeleteDivergedCopiesResponse  # noqa: Y015
+
+@_typing.final
+class EraseClusterRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EVERY_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    @_builtins.property
+    def every(self) -> _duration_pb2.Duration: ...
+    def __init__(
+        self,
+        *,
+        every: _duration_pb2.Duration | None = ...,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["every", b"every"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["every", b"every", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseClusterRequest: _TypeAlias = EraseClusterRequest  # noqa: Y015
+
+@_typing.final
+class EraseClusterResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseClusterResponse: _TypeAlias = EraseClusterResponse  # noqa: Y015
+
+@_typing.final
+class GetErasureRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetErasureRequest: _TypeAlias = GetErasureRequest  # noqa: Y015
+
+@_typing.final
+class GetErasureResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    REQUEST_TIME_FIELD_NUMBER: _builtins.int
+    EVERY_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    @_builtins.property
+    def request_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def every(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeErasure]: ...
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        request_time: _timestamp_pb2.Timestamp | None = ...,
+        every: _duration_pb2.Duration | None = ...,
+        nodes: _abc.Iterable[Global___NodeErasure] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["every", b"every", "request_time", b"request_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["every", b"every", "nodes", b"nodes", "number", b"number", "request_time", b"request_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetErasureResponse: _TypeAlias = GetErasureResponse  # noqa: Y015
+
+@_typing.final
+class NodeErasure(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ANSWERS_FIELD_NUMBER: _builtins.int
+    ERASED_FIELD_NUMBER: _builtins.int
+    PREPARED_FIELD_NUMBER: _builtins.int
+    ACTIVITY_FIELD_NUMBER: _builtins.int
+    UNCOMPACTED_PARTITIONS_FIELD_NUMBER: _builtins.int
+    SEARCHES_BLOBS_FIELD_NUMBER: _builtins.int
+    UNUSED_BLOBS_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    answers: _builtins.bool
+    erased: _builtins.int
+    prepared: _builtins.int
+    activity: _builtins.str
+    searches_blobs: _builtins.bool
+    unused_blobs: _builtins.int
+    @_builtins.property
+    def uncompacted_partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+        answers: _builtins.bool = ...,
+        erased: _builtins.int = ...,
+        prepared: _builtins.int = ...,
+        activity: _builtins.str = ...,
+        uncompacted_partitions: _abc.Iterable[_builtins.str] | None = ...,
+        searches_blobs: _builtins.bool = ...,
+        unused_blobs: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["activity", b"activity", "answers", b"answers", "erased", b"erased", "node_id", b"node_id", "prepared", b"prepared", "searches_blobs", b"searches_blobs", "uncompacted_partitions", b"uncompacted_partitions", "unused_blobs", b"unused_blobs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeErasure: _TypeAlias = NodeErasure  # noqa: Y015

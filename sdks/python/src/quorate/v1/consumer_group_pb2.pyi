@@ -3,408 +3,477 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.message
-import quorate.v1.forecast_pb2
-import quorate.v1.reader_pb2
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from quorate.v1 import forecast_pb2 as _forecast_pb2
+from quorate.v1 import reader_pb2 as _reader_pb2
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class ConsumerGroup(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-    @typing.final
-    class TopicLagsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ConsumerGroup(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+    @_typing.final
+    class TopicLagsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    NAME_FIELD_NUMBER: builtins.int
-    PROTOCOL_FIELD_NUMBER: builtins.int
-    PROTOCOL_TYPE_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    ASSIGNOR_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    COORDINATOR_NODE_ID_FIELD_NUMBER: builtins.int
-    MEMBER_COUNT_FIELD_NUMBER: builtins.int
-    LAG_FIELD_NUMBER: builtins.int
-    UNREACHABLE_PARTITIONS_FIELD_NUMBER: builtins.int
-    TOPICS_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    PARTITIONS_FIELD_NUMBER: builtins.int
-    TOPIC_LAGS_FIELD_NUMBER: builtins.int
-    OLDEST_AGE_FIELD_NUMBER: builtins.int
-    LOST_OFFSETS_FIELD_NUMBER: builtins.int
-    CAUGHT_UP_IN_FIELD_NUMBER: builtins.int
-    LOSES_MESSAGES_IN_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    protocol: builtins.str
-    protocol_type: builtins.str
-    state: builtins.str
-    assignor: builtins.str
-    generation: builtins.int
-    coordinator_node_id: builtins.int
-    member_count: builtins.int
-    lag: builtins.int
-    unreachable_partitions: builtins.int
-    lost_offsets: builtins.int
-    @property
-    def topics(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ConsumerGroupMember]: ...
-    @property
-    def partitions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ConsumerGroupPartition]: ...
-    @property
-    def topic_lags(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
-    @property
-    def oldest_age(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def caught_up_in(self) -> quorate.v1.forecast_pb2.Forecast: ...
-    @property
-    def loses_messages_in(self) -> quorate.v1.forecast_pb2.Forecast: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    PROTOCOL_TYPE_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    ASSIGNOR_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    COORDINATOR_NODE_ID_FIELD_NUMBER: _builtins.int
+    MEMBER_COUNT_FIELD_NUMBER: _builtins.int
+    LAG_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_PARTITIONS_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    TOPIC_LAGS_FIELD_NUMBER: _builtins.int
+    OLDEST_AGE_FIELD_NUMBER: _builtins.int
+    LOST_OFFSETS_FIELD_NUMBER: _builtins.int
+    CAUGHT_UP_IN_FIELD_NUMBER: _builtins.int
+    LOSES_MESSAGES_IN_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    protocol: _builtins.str
+    protocol_type: _builtins.str
+    state: _builtins.str
+    assignor: _builtins.str
+    generation: _builtins.int
+    coordinator_node_id: _builtins.int
+    member_count: _builtins.int
+    lag: _builtins.int
+    unreachable_partitions: _builtins.int
+    lost_offsets: _builtins.int
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___ConsumerGroupMember]: ...
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ConsumerGroupPartition]: ...
+    @_builtins.property
+    def topic_lags(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    @_builtins.property
+    def oldest_age(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def caught_up_in(self) -> _forecast_pb2.Forecast: ...
+    @_builtins.property
+    def loses_messages_in(self) -> _forecast_pb2.Forecast: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        protocol: builtins.str = ...,
-        protocol_type: builtins.str = ...,
-        state: builtins.str = ...,
-        assignor: builtins.str = ...,
-        generation: builtins.int = ...,
-        coordinator_node_id: builtins.int = ...,
-        member_count: builtins.int = ...,
-        lag: builtins.int = ...,
-        unreachable_partitions: builtins.int = ...,
-        topics: collections.abc.Iterable[builtins.str] | None = ...,
-        members: collections.abc.Iterable[global___ConsumerGroupMember] | None = ...,
-        partitions: collections.abc.Iterable[global___ConsumerGroupPartition] | None = ...,
-        topic_lags: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        oldest_age: google.protobuf.duration_pb2.Duration | None = ...,
-        lost_offsets: builtins.int = ...,
-        caught_up_in: quorate.v1.forecast_pb2.Forecast | None = ...,
-        loses_messages_in: quorate.v1.forecast_pb2.Forecast | None = ...,
+        name: _builtins.str = ...,
+        protocol: _builtins.str = ...,
+        protocol_type: _builtins.str = ...,
+        state: _builtins.str = ...,
+        assignor: _builtins.str = ...,
+        generation: _builtins.int = ...,
+        coordinator_node_id: _builtins.int = ...,
+        member_count: _builtins.int = ...,
+        lag: _builtins.int = ...,
+        unreachable_partitions: _builtins.int = ...,
+        topics: _abc.Iterable[_builtins.str] | None = ...,
+        members: _abc.Iterable[Global___ConsumerGroupMember] | None = ...,
+        partitions: _abc.Iterable[Global___ConsumerGroupPartition] | None = ...,
+        topic_lags: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        oldest_age: _duration_pb2.Duration | None = ...,
+        lost_offsets: _builtins.int = ...,
+        caught_up_in: _forecast_pb2.Forecast | None = ...,
+        loses_messages_in: _forecast_pb2.Forecast | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["caught_up_in", b"caught_up_in", "loses_messages_in", b"loses_messages_in", "oldest_age", b"oldest_age"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["assignor", b"assignor", "caught_up_in", b"caught_up_in", "coordinator_node_id", b"coordinator_node_id", "generation", b"generation", "lag", b"lag", "loses_messages_in", b"loses_messages_in", "lost_offsets", b"lost_offsets", "member_count", b"member_count", "members", b"members", "name", b"name", "oldest_age", b"oldest_age", "partitions", b"partitions", "protocol", b"protocol", "protocol_type", b"protocol_type", "state", b"state", "topic_lags", b"topic_lags", "topics", b"topics", "unreachable_partitions", b"unreachable_partitions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["caught_up_in", b"caught_up_in", "loses_messages_in", b"loses_messages_in", "oldest_age", b"oldest_age"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignor", b"assignor", "caught_up_in", b"caught_up_in", "coordinator_node_id", b"coordinator_node_id", "generation", b"generation", "lag", b"lag", "loses_messages_in", b"loses_messages_in", "lost_offsets", b"lost_offsets", "member_count", b"member_count", "members", b"members", "name", b"name", "oldest_age", b"oldest_age", "partitions", b"partitions", "protocol", b"protocol", "protocol_type", b"protocol_type", "state", b"state", "topic_lags", b"topic_lags", "topics", b"topics", "unreachable_partitions", b"unreachable_partitions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ConsumerGroup = ConsumerGroup
+Global___ConsumerGroup: _TypeAlias = ConsumerGroup  # noqa: Y015
 
-@typing.final
-class ShareGroup(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ShareGroup(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    MEMBER_COUNT_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    SUBSCRIPTIONS_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    state: builtins.str
-    member_count: builtins.int
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ConsumerGroupMember]: ...
-    @property
-    def subscriptions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    MEMBER_COUNT_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    state: _builtins.str
+    member_count: _builtins.int
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___ConsumerGroupMember]: ...
+    @_builtins.property
+    def subscriptions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        state: builtins.str = ...,
-        member_count: builtins.int = ...,
-        members: collections.abc.Iterable[global___ConsumerGroupMember] | None = ...,
-        subscriptions: collections.abc.Iterable[builtins.str] | None = ...,
+        name: _builtins.str = ...,
+        state: _builtins.str = ...,
+        member_count: _builtins.int = ...,
+        members: _abc.Iterable[Global___ConsumerGroupMember] | None = ...,
+        subscriptions: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["member_count", b"member_count", "members", b"members", "name", b"name", "state", b"state", "subscriptions", b"subscriptions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["member_count", b"member_count", "members", b"members", "name", b"name", "state", b"state", "subscriptions", b"subscriptions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ShareGroup = ShareGroup
+Global___ShareGroup: _TypeAlias = ShareGroup  # noqa: Y015
 
-@typing.final
-class ConsumerGroupMember(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ConsumerGroupMember(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MEMBER_ID_FIELD_NUMBER: builtins.int
-    INSTANCE_ID_FIELD_NUMBER: builtins.int
-    CLIENT_ID_FIELD_NUMBER: builtins.int
-    CLIENT_HOST_FIELD_NUMBER: builtins.int
-    member_id: builtins.str
-    instance_id: builtins.str
-    client_id: builtins.str
-    client_host: builtins.str
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    CLIENT_ID_FIELD_NUMBER: _builtins.int
+    CLIENT_HOST_FIELD_NUMBER: _builtins.int
+    member_id: _builtins.str
+    instance_id: _builtins.str
+    client_id: _builtins.str
+    client_host: _builtins.str
     def __init__(
         self,
         *,
-        member_id: builtins.str = ...,
-        instance_id: builtins.str = ...,
-        client_id: builtins.str = ...,
-        client_host: builtins.str = ...,
+        member_id: _builtins.str = ...,
+        instance_id: _builtins.str = ...,
+        client_id: _builtins.str = ...,
+        client_host: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["client_host", b"client_host", "client_id", b"client_id", "instance_id", b"instance_id", "member_id", b"member_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_host", b"client_host", "client_id", b"client_id", "instance_id", b"instance_id", "member_id", b"member_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ConsumerGroupMember = ConsumerGroupMember
+Global___ConsumerGroupMember: _TypeAlias = ConsumerGroupMember  # noqa: Y015
 
-@typing.final
-class ConsumerGroupPartition(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ConsumerGroupPartition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    COMMITTED_OFFSET_FIELD_NUMBER: builtins.int
-    END_OFFSET_FIELD_NUMBER: builtins.int
-    LAG_FIELD_NUMBER: builtins.int
-    MEMBER_ID_FIELD_NUMBER: builtins.int
-    OLDEST_AGE_FIELD_NUMBER: builtins.int
-    LOST_OFFSETS_FIELD_NUMBER: builtins.int
-    STALLED_FOR_FIELD_NUMBER: builtins.int
-    CAUGHT_UP_IN_FIELD_NUMBER: builtins.int
-    LOSES_MESSAGES_IN_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    partition: builtins.int
-    committed_offset: builtins.int
-    end_offset: builtins.int
-    lag: builtins.int
-    member_id: builtins.str
-    lost_offsets: builtins.int
-    @property
-    def oldest_age(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def stalled_for(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def caught_up_in(self) -> quorate.v1.forecast_pb2.Forecast: ...
-    @property
-    def loses_messages_in(self) -> quorate.v1.forecast_pb2.Forecast: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    COMMITTED_OFFSET_FIELD_NUMBER: _builtins.int
+    END_OFFSET_FIELD_NUMBER: _builtins.int
+    LAG_FIELD_NUMBER: _builtins.int
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    OLDEST_AGE_FIELD_NUMBER: _builtins.int
+    LOST_OFFSETS_FIELD_NUMBER: _builtins.int
+    STALLED_FOR_FIELD_NUMBER: _builtins.int
+    CAUGHT_UP_IN_FIELD_NUMBER: _builtins.int
+    LOSES_MESSAGES_IN_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    partition: _builtins.int
+    committed_offset: _builtins.int
+    end_offset: _builtins.int
+    lag: _builtins.int
+    member_id: _builtins.str
+    lost_offsets: _builtins.int
+    @_builtins.property
+    def oldest_age(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def stalled_for(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def caught_up_in(self) -> _forecast_pb2.Forecast: ...
+    @_builtins.property
+    def loses_messages_in(self) -> _forecast_pb2.Forecast: ...
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        partition: builtins.int = ...,
-        committed_offset: builtins.int | None = ...,
-        end_offset: builtins.int | None = ...,
-        lag: builtins.int | None = ...,
-        member_id: builtins.str = ...,
-        oldest_age: google.protobuf.duration_pb2.Duration | None = ...,
-        lost_offsets: builtins.int = ...,
-        stalled_for: google.protobuf.duration_pb2.Duration | None = ...,
-        caught_up_in: quorate.v1.forecast_pb2.Forecast | None = ...,
-        loses_messages_in: quorate.v1.forecast_pb2.Forecast | None = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int = ...,
+        committed_offset: _builtins.int | None = ...,
+        end_offset: _builtins.int | None = ...,
+        lag: _builtins.int | None = ...,
+        member_id: _builtins.str = ...,
+        oldest_age: _duration_pb2.Duration | None = ...,
+        lost_offsets: _builtins.int = ...,
+        stalled_for: _duration_pb2.Duration | None = ...,
+        caught_up_in: _forecast_pb2.Forecast | None = ...,
+        loses_messages_in: _forecast_pb2.Forecast | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_committed_offset", b"_committed_offset", "_end_offset", b"_end_offset", "_lag", b"_lag", "caught_up_in", b"caught_up_in", "committed_offset", b"committed_offset", "end_offset", b"end_offset", "lag", b"lag", "loses_messages_in", b"loses_messages_in", "oldest_age", b"oldest_age", "stalled_for", b"stalled_for"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_committed_offset", b"_committed_offset", "_end_offset", b"_end_offset", "_lag", b"_lag", "caught_up_in", b"caught_up_in", "committed_offset", b"committed_offset", "end_offset", b"end_offset", "lag", b"lag", "loses_messages_in", b"loses_messages_in", "lost_offsets", b"lost_offsets", "member_id", b"member_id", "oldest_age", b"oldest_age", "partition", b"partition", "stalled_for", b"stalled_for", "topic", b"topic"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_committed_offset", b"_committed_offset"]) -> typing.Literal["committed_offset"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_end_offset", b"_end_offset"]) -> typing.Literal["end_offset"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_lag", b"_lag"]) -> typing.Literal["lag"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_committed_offset", b"_committed_offset", "_end_offset", b"_end_offset", "_lag", b"_lag", "caught_up_in", b"caught_up_in", "committed_offset", b"committed_offset", "end_offset", b"end_offset", "lag", b"lag", "loses_messages_in", b"loses_messages_in", "oldest_age", b"oldest_age", "stalled_for", b"stalled_for"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_committed_offset", b"_committed_offset", "_end_offset", b"_end_offset", "_lag", b"_lag", "caught_up_in", b"caught_up_in", "committed_offset", b"committed_offset", "end_offset", b"end_offset", "lag", b"lag", "loses_messages_in", b"loses_messages_in", "lost_offsets", b"lost_offsets", "member_id", b"member_id", "oldest_age", b"oldest_age", "partition", b"partition", "stalled_for", b"stalled_for", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__committed_offset: _TypeAlias = _typing.Literal["committed_offset"]  # noqa: Y015
+    _WhichOneofArgType__committed_offset: _TypeAlias = _typing.Literal["_committed_offset", b"_committed_offset"]  # noqa: Y015
+    _WhichOneofReturnType__end_offset: _TypeAlias = _typing.Literal["end_offset"]  # noqa: Y015
+    _WhichOneofArgType__end_offset: _TypeAlias = _typing.Literal["_end_offset", b"_end_offset"]  # noqa: Y015
+    _WhichOneofReturnType__lag: _TypeAlias = _typing.Literal["lag"]  # noqa: Y015
+    _WhichOneofArgType__lag: _TypeAlias = _typing.Literal["_lag", b"_lag"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__committed_offset) -> _WhichOneofReturnType__committed_offset | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__end_offset) -> _WhichOneofReturnType__end_offset | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lag) -> _WhichOneofReturnType__lag | None: ...
 
-global___ConsumerGroupPartition = ConsumerGroupPartition
+Global___ConsumerGroupPartition: _TypeAlias = ConsumerGroupPartition  # noqa: Y015
 
-@typing.final
-class ListConsumerGroupsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListConsumerGroupsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    INCLUDE_SHARE_GROUPS_FIELD_NUMBER: builtins.int
-    page_size: builtins.int
-    page_token: builtins.str
-    include_share_groups: builtins.bool
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    INCLUDE_SHARE_GROUPS_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
+    page_token: _builtins.str
+    include_share_groups: _builtins.bool
     def __init__(
         self,
         *,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        include_share_groups: builtins.bool = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        include_share_groups: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["include_share_groups", b"include_share_groups", "page_size", b"page_size", "page_token", b"page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_share_groups", b"include_share_groups", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListConsumerGroupsRequest = ListConsumerGroupsRequest
+Global___ListConsumerGroupsRequest: _TypeAlias = ListConsumerGroupsRequest  # noqa: Y015
 
-@typing.final
-class ListConsumerGroupsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListConsumerGroupsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUPS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    WARNINGS_FIELD_NUMBER: builtins.int
-    SHARE_GROUPS_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
-    @property
-    def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ConsumerGroup]: ...
-    @property
-    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def share_groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ShareGroup]: ...
+    GROUPS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    SHARE_GROUPS_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___ConsumerGroup]: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def share_groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShareGroup]: ...
     def __init__(
         self,
         *,
-        groups: collections.abc.Iterable[global___ConsumerGroup] | None = ...,
-        next_page_token: builtins.str = ...,
-        warnings: collections.abc.Iterable[builtins.str] | None = ...,
-        share_groups: collections.abc.Iterable[global___ShareGroup] | None = ...,
+        groups: _abc.Iterable[Global___ConsumerGroup] | None = ...,
+        next_page_token: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        share_groups: _abc.Iterable[Global___ShareGroup] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["groups", b"groups", "next_page_token", b"next_page_token", "share_groups", b"share_groups", "warnings", b"warnings"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "next_page_token", b"next_page_token", "share_groups", b"share_groups", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListConsumerGroupsResponse = ListConsumerGroupsResponse
+Global___ListConsumerGroupsResponse: _TypeAlias = ListConsumerGroupsResponse  # noqa: Y015
 
-@typing.final
-class GetConsumerGroupRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetConsumerGroupRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    INCLUDE_SHARE_GROUPS_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    include_share_groups: builtins.bool
+    NAME_FIELD_NUMBER: _builtins.int
+    INCLUDE_SHARE_GROUPS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    include_share_groups: _builtins.bool
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        include_share_groups: builtins.bool = ...,
+        name: _builtins.str = ...,
+        include_share_groups: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["include_share_groups", b"include_share_groups", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_share_groups", b"include_share_groups", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetConsumerGroupRequest = GetConsumerGroupRequest
+Global___GetConsumerGroupRequest: _TypeAlias = GetConsumerGroupRequest  # noqa: Y015
 
-@typing.final
-class GetConsumerGroupResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetConsumerGroupResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    SHARE_GROUP_FIELD_NUMBER: builtins.int
-    @property
-    def group(self) -> global___ConsumerGroup: ...
-    @property
-    def share_group(self) -> global___ShareGroup: ...
+    GROUP_FIELD_NUMBER: _builtins.int
+    SHARE_GROUP_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def group(self) -> Global___ConsumerGroup: ...
+    @_builtins.property
+    def share_group(self) -> Global___ShareGroup: ...
     def __init__(
         self,
         *,
-        group: global___ConsumerGroup | None = ...,
-        share_group: global___ShareGroup | None = ...,
+        group: Global___ConsumerGroup | None = ...,
+        share_group: Global___ShareGroup | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["group", b"group", "share_group", b"share_group"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group", "share_group", b"share_group"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "share_group", b"share_group"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "share_group", b"share_group"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetConsumerGroupResponse = GetConsumerGroupResponse
+Global___GetConsumerGroupResponse: _TypeAlias = GetConsumerGroupResponse  # noqa: Y015
 
-@typing.final
-class SetConsumerGroupOffsetsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SetConsumerGroupOffsetsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    POSITIONS_FIELD_NUMBER: builtins.int
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    dry_run: builtins.bool
-    @property
-    def positions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ConsumerGroupPosition]: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    dry_run: _builtins.bool
+    @_builtins.property
+    def positions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ConsumerGroupPosition]: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        positions: collections.abc.Iterable[global___ConsumerGroupPosition] | None = ...,
-        dry_run: builtins.bool = ...,
+        name: _builtins.str = ...,
+        positions: _abc.Iterable[Global___ConsumerGroupPosition] | None = ...,
+        dry_run: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run", "name", b"name", "positions", b"positions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "name", b"name", "positions", b"positions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetConsumerGroupOffsetsRequest = SetConsumerGroupOffsetsRequest
+Global___SetConsumerGroupOffsetsRequest: _TypeAlias = SetConsumerGroupOffsetsRequest  # noqa: Y015
 
-@typing.final
-class ConsumerGroupPosition(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ConsumerGroupPosition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    POSITION_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    partition: builtins.int
-    @property
-    def position(self) -> quorate.v1.reader_pb2.Position: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    partition: _builtins.int
+    @_builtins.property
+    def position(self) -> _reader_pb2.Position: ...
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        partition: builtins.int | None = ...,
-        position: quorate.v1.reader_pb2.Position | None = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int | None = ...,
+        position: _reader_pb2.Position | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_partition", b"_partition", "partition", b"partition", "position", b"position"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_partition", b"_partition", "partition", b"partition", "position", b"position", "topic", b"topic"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_partition", b"_partition"]) -> typing.Literal["partition"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "partition", b"partition", "position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "partition", b"partition", "position", b"position", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
+    _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__partition) -> _WhichOneofReturnType__partition | None: ...
 
-global___ConsumerGroupPosition = ConsumerGroupPosition
+Global___ConsumerGroupPosition: _TypeAlias = ConsumerGroupPosition  # noqa: Y015
 
-@typing.final
-class SetConsumerGroupOffsetsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SetConsumerGroupOffsetsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OFFSETS_FIELD_NUMBER: builtins.int
-    @property
-    def offsets(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ConsumerGroupOffset]: ...
+    OFFSETS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___ConsumerGroupOffset]: ...
     def __init__(
         self,
         *,
-        offsets: collections.abc.Iterable[global___ConsumerGroupOffset] | None = ...,
+        offsets: _abc.Iterable[Global___ConsumerGroupOffset] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["offsets", b"offsets"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offsets", b"offsets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetConsumerGroupOffsetsResponse = SetConsumerGroupOffsetsResponse
+Global___SetConsumerGroupOffsetsResponse: _TypeAlias = SetConsumerGroupOffsetsResponse  # noqa: Y015
 
-@typing.final
-class ConsumerGroupOffset(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ConsumerGroupOffset(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    OFFSET_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    partition: builtins.int
-    offset: builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    partition: _builtins.int
+    offset: _builtins.int
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        partition: builtins.int = ...,
-        offset: builtins.int = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int = ...,
+        offset: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["offset", b"offset", "partition", b"partition", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "partition", b"partition", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ConsumerGroupOffset = ConsumerGroupOffset
+Global___ConsumerGroupOffset: _TypeAlias = ConsumerGroupOffset  # noqa: Y015
 
-@typing.final
-class DeleteConsumerGroupRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteConsumerGroupRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteConsumerGroupRequest = DeleteConsumerGroupRequest
+Global___DeleteConsumerGroupRequest: _TypeAlias = DeleteConsumerGroupRequest  # noqa: Y015
 
-@typing.final
-class DeleteConsumerGroupResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteConsumerGroupResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteConsumerGroupResponse = DeleteConsumerGroupResponse
+Global___DeleteConsumerGroupResponse: _TypeAlias = DeleteConsumerGroupResponse  # noqa: Y015

@@ -3,91 +3,113 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class DecodeMessagesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    MESSAGES_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    @property
-    def messages(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___EncodedMessage]: ...
+@_typing.final
+class DecodeMessagesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___EncodedMessage]: ...
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        messages: collections.abc.Iterable[global___EncodedMessage] | None = ...,
+        topic: _builtins.str = ...,
+        messages: _abc.Iterable[Global___EncodedMessage] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["messages", b"messages", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DecodeMessagesRequest = DecodeMessagesRequest
+Global___DecodeMessagesRequest: _TypeAlias = DecodeMessagesRequest  # noqa: Y015
 
-@typing.final
-class EncodedMessage(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class EncodedMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DATA_FIELD_NUMBER: builtins.int
-    REVISION_ID_FIELD_NUMBER: builtins.int
-    data: builtins.bytes
-    revision_id: builtins.str
+    DATA_FIELD_NUMBER: _builtins.int
+    REVISION_ID_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    revision_id: _builtins.str
     def __init__(
         self,
         *,
-        data: builtins.bytes = ...,
-        revision_id: builtins.str = ...,
+        data: _builtins.bytes = ...,
+        revision_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["data", b"data", "revision_id", b"revision_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "revision_id", b"revision_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___EncodedMessage = EncodedMessage
+Global___EncodedMessage: _TypeAlias = EncodedMessage  # noqa: Y015
 
-@typing.final
-class DecodeMessagesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DecodeMessagesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SCHEMA_FIELD_NUMBER: builtins.int
-    SCHEMA_TYPE_FIELD_NUMBER: builtins.int
-    MESSAGES_FIELD_NUMBER: builtins.int
-    schema: builtins.str
-    schema_type: builtins.str
-    @property
-    def messages(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___DecodedMessage]: ...
+    SCHEMA_FIELD_NUMBER: _builtins.int
+    SCHEMA_TYPE_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    schema: _builtins.str
+    schema_type: _builtins.str
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___DecodedMessage]: ...
     def __init__(
         self,
         *,
-        schema: builtins.str = ...,
-        schema_type: builtins.str = ...,
-        messages: collections.abc.Iterable[global___DecodedMessage] | None = ...,
+        schema: _builtins.str = ...,
+        schema_type: _builtins.str = ...,
+        messages: _abc.Iterable[Global___DecodedMessage] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["messages", b"messages", "schema", b"schema", "schema_type", b"schema_type"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "schema", b"schema", "schema_type", b"schema_type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DecodeMessagesResponse = DecodeMessagesResponse
+Global___DecodeMessagesResponse: _TypeAlias = DecodeMessagesResponse  # noqa: Y015
 
-@typing.final
-class DecodedMessage(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DecodedMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    JSON_FIELD_NUMBER: builtins.int
-    REVISION_ID_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    json: builtins.str
-    revision_id: builtins.str
-    error: builtins.str
+    JSON_FIELD_NUMBER: _builtins.int
+    REVISION_ID_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    json: _builtins.str
+    revision_id: _builtins.str
+    error: _builtins.str
     def __init__(
         self,
         *,
-        json: builtins.str = ...,
-        revision_id: builtins.str = ...,
-        error: builtins.str = ...,
+        json: _builtins.str = ...,
+        revision_id: _builtins.str = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "json", b"json", "revision_id", b"revision_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "json", b"json", "revision_id", b"revision_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DecodedMessage = DecodedMessage
+Global___DecodedMessage: _TypeAlias = DecodedMessage  # noqa: Y015

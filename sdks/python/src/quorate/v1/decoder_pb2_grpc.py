@@ -5,7 +5,7 @@ import warnings
 
 from quorate.v1 import decoder_pb2 as quorate_dot_v1_dot_decoder__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quorate/v1/decoder_pb2_grpc.py depends on'
+        + ' but the generated code in quorate/v1/decoder_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class DecoderServiceStub(object):
+class DecoderServiceStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -41,7 +41,7 @@ class DecoderServiceStub(object):
                 _registered_method=True)
 
 
-class DecoderServiceServicer(object):
+class DecoderServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def DecodeMessages(self, request, context):
@@ -66,7 +66,7 @@ def add_DecoderServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class DecoderService(object):
+class DecoderService:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -3,498 +3,575 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import quorate.v1.forecast_pb2
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from quorate.v1 import forecast_pb2 as _forecast_pb2
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class GetMetricsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    node_id: builtins.int
+@_typing.final
+class GetMetricsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
     def __init__(
         self,
         *,
-        node_id: builtins.int = ...,
+        node_id: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["node_id", b"node_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetMetricsRequest = GetMetricsRequest
+Global___GetMetricsRequest: _TypeAlias = GetMetricsRequest  # noqa: Y015
 
-@typing.final
-class GetMetricsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetMetricsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class SettingsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class SettingsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    METRICS_FIELD_NUMBER: builtins.int
-    SETTINGS_FIELD_NUMBER: builtins.int
-    PROCESSORS_FIELD_NUMBER: builtins.int
-    UPTIME_MS_FIELD_NUMBER: builtins.int
-    ENCRYPTION_FIELD_NUMBER: builtins.int
-    metrics: builtins.str
-    processors: builtins.int
-    uptime_ms: builtins.int
-    @property
-    def settings(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
-    @property
-    def encryption(self) -> global___NodeEncryption: ...
+    METRICS_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
+    PROCESSORS_FIELD_NUMBER: _builtins.int
+    UPTIME_MS_FIELD_NUMBER: _builtins.int
+    ENCRYPTION_FIELD_NUMBER: _builtins.int
+    metrics: _builtins.str
+    processors: _builtins.int
+    uptime_ms: _builtins.int
+    @_builtins.property
+    def settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def encryption(self) -> Global___NodeEncryption: ...
     def __init__(
         self,
         *,
-        metrics: builtins.str = ...,
-        settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        processors: builtins.int = ...,
-        uptime_ms: builtins.int = ...,
-        encryption: global___NodeEncryption | None = ...,
+        metrics: _builtins.str = ...,
+        settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        processors: _builtins.int = ...,
+        uptime_ms: _builtins.int = ...,
+        encryption: Global___NodeEncryption | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["encryption", b"encryption"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["encryption", b"encryption", "metrics", b"metrics", "processors", b"processors", "settings", b"settings", "uptime_ms", b"uptime_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["encryption", b"encryption", "metrics", b"metrics", "processors", b"processors", "settings", b"settings", "uptime_ms", b"uptime_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetMetricsResponse = GetMetricsResponse
+Global___GetMetricsResponse: _TypeAlias = GetMetricsResponse  # noqa: Y015
 
-@typing.final
-class NodeEncryption(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class NodeEncryption(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MASTER_KEY_ID_FIELD_NUMBER: builtins.int
-    DATA_KEYS_CREATED_MS_FIELD_NUMBER: builtins.int
-    PROBLEM_FIELD_NUMBER: builtins.int
-    master_key_id: builtins.str
-    problem: builtins.str
-    @property
-    def data_keys_created_ms(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    MASTER_KEY_ID_FIELD_NUMBER: _builtins.int
+    DATA_KEYS_CREATED_MS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    master_key_id: _builtins.str
+    problem: _builtins.str
+    @_builtins.property
+    def data_keys_created_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        master_key_id: builtins.str = ...,
-        data_keys_created_ms: collections.abc.Iterable[builtins.int] | None = ...,
-        problem: builtins.str = ...,
+        master_key_id: _builtins.str = ...,
+        data_keys_created_ms: _abc.Iterable[_builtins.int] | None = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["data_keys_created_ms", b"data_keys_created_ms", "master_key_id", b"master_key_id", "problem", b"problem"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_keys_created_ms", b"data_keys_created_ms", "master_key_id", b"master_key_id", "problem", b"problem"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NodeEncryption = NodeEncryption
+Global___NodeEncryption: _TypeAlias = NodeEncryption  # noqa: Y015
 
-@typing.final
-class ListTopicSummariesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListTopicSummariesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    page_size: builtins.int
-    page_token: builtins.str
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
+    page_token: _builtins.str
     def __init__(
         self,
         *,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListTopicSummariesRequest = ListTopicSummariesRequest
+Global___ListTopicSummariesRequest: _TypeAlias = ListTopicSummariesRequest  # noqa: Y015
 
-@typing.final
-class ListTopicSummariesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListTopicSummariesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPICS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
-    @property
-    def topics(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TopicSummary]: ...
+    TOPICS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicSummary]: ...
     def __init__(
         self,
         *,
-        topics: collections.abc.Iterable[global___TopicSummary] | None = ...,
-        next_page_token: builtins.str = ...,
+        topics: _abc.Iterable[Global___TopicSummary] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "topics", b"topics"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "topics", b"topics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListTopicSummariesResponse = ListTopicSummariesResponse
+Global___ListTopicSummariesResponse: _TypeAlias = ListTopicSummariesResponse  # noqa: Y015
 
-@typing.final
-class TopicSummary(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TopicSummary(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_PARTITIONS_FIELD_NUMBER: builtins.int
-    MESSAGES_FIELD_NUMBER: builtins.int
-    BYTES_FIELD_NUMBER: builtins.int
-    PUBLISHED_PER_SECOND_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    unavailable_partitions: builtins.int
-    messages: builtins.int
-    bytes: builtins.int
-    published_per_second: builtins.float
+    NAME_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_PARTITIONS_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    PUBLISHED_PER_SECOND_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    unavailable_partitions: _builtins.int
+    messages: _builtins.int
+    bytes: _builtins.int
+    published_per_second: _builtins.float
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        unavailable_partitions: builtins.int = ...,
-        messages: builtins.int = ...,
-        bytes: builtins.int = ...,
-        published_per_second: builtins.float = ...,
+        name: _builtins.str = ...,
+        unavailable_partitions: _builtins.int = ...,
+        messages: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+        published_per_second: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "messages", b"messages", "name", b"name", "published_per_second", b"published_per_second", "unavailable_partitions", b"unavailable_partitions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "messages", b"messages", "name", b"name", "published_per_second", b"published_per_second", "unavailable_partitions", b"unavailable_partitions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TopicSummary = TopicSummary
+Global___TopicSummary: _TypeAlias = TopicSummary  # noqa: Y015
 
-@typing.final
-class ListSubscriptionSummariesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListSubscriptionSummariesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    page_size: builtins.int
-    page_token: builtins.str
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
+    page_token: _builtins.str
     def __init__(
         self,
         *,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListSubscriptionSummariesRequest = ListSubscriptionSummariesRequest
+Global___ListSubscriptionSummariesRequest: _TypeAlias = ListSubscriptionSummariesRequest  # noqa: Y015
 
-@typing.final
-class ListSubscriptionSummariesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListSubscriptionSummariesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SUBSCRIPTIONS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
-    @property
-    def subscriptions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SubscriptionSummary]: ...
+    SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    @_builtins.property
+    def subscriptions(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubscriptionSummary]: ...
     def __init__(
         self,
         *,
-        subscriptions: collections.abc.Iterable[global___SubscriptionSummary] | None = ...,
-        next_page_token: builtins.str = ...,
+        subscriptions: _abc.Iterable[Global___SubscriptionSummary] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "subscriptions", b"subscriptions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "subscriptions", b"subscriptions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListSubscriptionSummariesResponse = ListSubscriptionSummariesResponse
+Global___ListSubscriptionSummariesResponse: _TypeAlias = ListSubscriptionSummariesResponse  # noqa: Y015
 
-@typing.final
-class SubscriptionSummary(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SubscriptionSummary(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class RoutedPerSecondEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class RoutedPerSecondEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.float
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.float = ...,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    NAME_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_PARTITIONS_FIELD_NUMBER: builtins.int
-    BACKLOG_MESSAGES_FIELD_NUMBER: builtins.int
-    OLDEST_UNACKNOWLEDGED_AGE_FIELD_NUMBER: builtins.int
-    IN_FLIGHT_MESSAGES_FIELD_NUMBER: builtins.int
-    DELAYED_MESSAGES_FIELD_NUMBER: builtins.int
-    SCHEDULED_MESSAGES_FIELD_NUMBER: builtins.int
-    FAILING_MESSAGES_FIELD_NUMBER: builtins.int
-    ACKNOWLEDGED_TOTAL_FIELD_NUMBER: builtins.int
-    REDELIVERED_TOTAL_FIELD_NUMBER: builtins.int
-    DEAD_LETTERED_TOTAL_FIELD_NUMBER: builtins.int
-    LOST_TOTAL_FIELD_NUMBER: builtins.int
-    SUBSCRIBERS_FIELD_NUMBER: builtins.int
-    ACTIVE_FIELD_NUMBER: builtins.int
-    ACKNOWLEDGED_PER_SECOND_FIELD_NUMBER: builtins.int
-    DEAD_LETTERED_PER_SECOND_FIELD_NUMBER: builtins.int
-    ROUTED_PER_SECOND_FIELD_NUMBER: builtins.int
-    CONSUMER_COUNT_FIELD_NUMBER: builtins.int
-    OPEN_BREAKERS_FIELD_NUMBER: builtins.int
-    ACCURACY_FIELD_NUMBER: builtins.int
-    REACHED_LIMIT_FIELD_NUMBER: builtins.int
-    RECENTLY_LOST_MESSAGES_FIELD_NUMBER: builtins.int
-    CAUGHT_UP_IN_FIELD_NUMBER: builtins.int
-    LOSES_MESSAGES_IN_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    unavailable_partitions: builtins.int
-    backlog_messages: builtins.int
-    in_flight_messages: builtins.int
-    delayed_messages: builtins.int
-    scheduled_messages: builtins.int
-    failing_messages: builtins.int
-    acknowledged_total: builtins.int
-    redelivered_total: builtins.int
-    dead_lettered_total: builtins.int
-    lost_total: builtins.int
-    subscribers: builtins.int
-    active: builtins.bool
-    acknowledged_per_second: builtins.float
-    dead_lettered_per_second: builtins.float
-    consumer_count: builtins.int
-    open_breakers: builtins.int
-    accuracy: quorate.v1.forecast_pb2.Accuracy.ValueType
-    recently_lost_messages: builtins.int
-    @property
-    def oldest_unacknowledged_age(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def routed_per_second(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.float]: ...
-    @property
-    def reached_limit(self) -> quorate.v1.forecast_pb2.ReachedLimit: ...
-    @property
-    def caught_up_in(self) -> quorate.v1.forecast_pb2.Forecast: ...
-    @property
-    def loses_messages_in(self) -> quorate.v1.forecast_pb2.Forecast: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_PARTITIONS_FIELD_NUMBER: _builtins.int
+    BACKLOG_MESSAGES_FIELD_NUMBER: _builtins.int
+    OLDEST_UNACKNOWLEDGED_AGE_FIELD_NUMBER: _builtins.int
+    IN_FLIGHT_MESSAGES_FIELD_NUMBER: _builtins.int
+    DELAYED_MESSAGES_FIELD_NUMBER: _builtins.int
+    SCHEDULED_MESSAGES_FIELD_NUMBER: _builtins.int
+    FAILING_MESSAGES_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_TOTAL_FIELD_NUMBER: _builtins.int
+    REDELIVERED_TOTAL_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERED_TOTAL_FIELD_NUMBER: _builtins.int
+    LOST_TOTAL_FIELD_NUMBER: _builtins.int
+    SUBSCRIBERS_FIELD_NUMBER: _builtins.int
+    ACTIVE_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_PER_SECOND_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERED_PER_SECOND_FIELD_NUMBER: _builtins.int
+    ROUTED_PER_SECOND_FIELD_NUMBER: _builtins.int
+    CONSUMER_COUNT_FIELD_NUMBER: _builtins.int
+    OPEN_BREAKERS_FIELD_NUMBER: _builtins.int
+    ACCURACY_FIELD_NUMBER: _builtins.int
+    REACHED_LIMIT_FIELD_NUMBER: _builtins.int
+    RECENTLY_LOST_MESSAGES_FIELD_NUMBER: _builtins.int
+    CAUGHT_UP_IN_FIELD_NUMBER: _builtins.int
+    LOSES_MESSAGES_IN_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    unavailable_partitions: _builtins.int
+    backlog_messages: _builtins.int
+    in_flight_messages: _builtins.int
+    delayed_messages: _builtins.int
+    scheduled_messages: _builtins.int
+    failing_messages: _builtins.int
+    acknowledged_total: _builtins.int
+    redelivered_total: _builtins.int
+    dead_lettered_total: _builtins.int
+    lost_total: _builtins.int
+    subscribers: _builtins.int
+    active: _builtins.bool
+    acknowledged_per_second: _builtins.float
+    dead_lettered_per_second: _builtins.float
+    consumer_count: _builtins.int
+    open_breakers: _builtins.int
+    accuracy: _forecast_pb2.Accuracy.ValueType
+    recently_lost_messages: _builtins.int
+    @_builtins.property
+    def oldest_unacknowledged_age(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def routed_per_second(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]: ...
+    @_builtins.property
+    def reached_limit(self) -> _forecast_pb2.ReachedLimit: ...
+    @_builtins.property
+    def caught_up_in(self) -> _forecast_pb2.Forecast: ...
+    @_builtins.property
+    def loses_messages_in(self) -> _forecast_pb2.Forecast: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        unavailable_partitions: builtins.int = ...,
-        backlog_messages: builtins.int = ...,
-        oldest_unacknowledged_age: google.protobuf.duration_pb2.Duration | None = ...,
-        in_flight_messages: builtins.int = ...,
-        delayed_messages: builtins.int = ...,
-        scheduled_messages: builtins.int = ...,
-        failing_messages: builtins.int = ...,
-        acknowledged_total: builtins.int = ...,
-        redelivered_total: builtins.int = ...,
-        dead_lettered_total: builtins.int = ...,
-        lost_total: builtins.int = ...,
-        subscribers: builtins.int = ...,
-        active: builtins.bool = ...,
-        acknowledged_per_second: builtins.float = ...,
-        dead_lettered_per_second: builtins.float = ...,
-        routed_per_second: collections.abc.Mapping[builtins.str, builtins.float] | None = ...,
-        consumer_count: builtins.int = ...,
-        open_breakers: builtins.int = ...,
-        accuracy: quorate.v1.forecast_pb2.Accuracy.ValueType = ...,
-        reached_limit: quorate.v1.forecast_pb2.ReachedLimit | None = ...,
-        recently_lost_messages: builtins.int = ...,
-        caught_up_in: quorate.v1.forecast_pb2.Forecast | None = ...,
-        loses_messages_in: quorate.v1.forecast_pb2.Forecast | None = ...,
+        name: _builtins.str = ...,
+        unavailable_partitions: _builtins.int = ...,
+        backlog_messages: _builtins.int = ...,
+        oldest_unacknowledged_age: _duration_pb2.Duration | None = ...,
+        in_flight_messages: _builtins.int = ...,
+        delayed_messages: _builtins.int = ...,
+        scheduled_messages: _builtins.int = ...,
+        failing_messages: _builtins.int = ...,
+        acknowledged_total: _builtins.int = ...,
+        redelivered_total: _builtins.int = ...,
+        dead_lettered_total: _builtins.int = ...,
+        lost_total: _builtins.int = ...,
+        subscribers: _builtins.int = ...,
+        active: _builtins.bool = ...,
+        acknowledged_per_second: _builtins.float = ...,
+        dead_lettered_per_second: _builtins.float = ...,
+        routed_per_second: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        consumer_count: _builtins.int = ...,
+        open_breakers: _builtins.int = ...,
+        accuracy: _forecast_pb2.Accuracy.ValueType = ...,
+        reached_limit: _forecast_pb2.ReachedLimit | None = ...,
+        recently_lost_messages: _builtins.int = ...,
+        caught_up_in: _forecast_pb2.Forecast | None = ...,
+        loses_messages_in: _forecast_pb2.Forecast | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["caught_up_in", b"caught_up_in", "loses_messages_in", b"loses_messages_in", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "reached_limit", b"reached_limit"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accuracy", b"accuracy", "acknowledged_per_second", b"acknowledged_per_second", "acknowledged_total", b"acknowledged_total", "active", b"active", "backlog_messages", b"backlog_messages", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "dead_lettered_per_second", b"dead_lettered_per_second", "dead_lettered_total", b"dead_lettered_total", "delayed_messages", b"delayed_messages", "failing_messages", b"failing_messages", "in_flight_messages", b"in_flight_messages", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "name", b"name", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "open_breakers", b"open_breakers", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "routed_per_second", b"routed_per_second", "scheduled_messages", b"scheduled_messages", "subscribers", b"subscribers", "unavailable_partitions", b"unavailable_partitions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["caught_up_in", b"caught_up_in", "loses_messages_in", b"loses_messages_in", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "reached_limit", b"reached_limit"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accuracy", b"accuracy", "acknowledged_per_second", b"acknowledged_per_second", "acknowledged_total", b"acknowledged_total", "active", b"active", "backlog_messages", b"backlog_messages", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "dead_lettered_per_second", b"dead_lettered_per_second", "dead_lettered_total", b"dead_lettered_total", "delayed_messages", b"delayed_messages", "failing_messages", b"failing_messages", "in_flight_messages", b"in_flight_messages", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "name", b"name", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "open_breakers", b"open_breakers", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "routed_per_second", b"routed_per_second", "scheduled_messages", b"scheduled_messages", "subscribers", b"subscribers", "unavailable_partitions", b"unavailable_partitions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SubscriptionSummary = SubscriptionSummary
+Global___SubscriptionSummary: _TypeAlias = SubscriptionSummary  # noqa: Y015
 
-@typing.final
-class GetHistoryRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetHistoryRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    PERIOD_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    subscription: builtins.str
-    @property
-    def period(self) -> google.protobuf.duration_pb2.Duration: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    PERIOD_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    subscription: _builtins.str
+    @_builtins.property
+    def period(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        subscription: builtins.str = ...,
-        period: google.protobuf.duration_pb2.Duration | None = ...,
+        topic: _builtins.str = ...,
+        subscription: _builtins.str = ...,
+        period: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["period", b"period", "scope", b"scope", "subscription", b"subscription", "topic", b"topic"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["period", b"period", "scope", b"scope", "subscription", b"subscription", "topic", b"topic"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["scope", b"scope"]) -> typing.Literal["topic", "subscription"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["period", b"period", "scope", b"scope", "subscription", b"subscription", "topic", b"topic"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["period", b"period", "scope", b"scope", "subscription", b"subscription", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_scope: _TypeAlias = _typing.Literal["topic", "subscription"]  # noqa: Y015
+    _WhichOneofArgType_scope: _TypeAlias = _typing.Literal["scope", b"scope"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_scope) -> _WhichOneofReturnType_scope | None: ...
 
-global___GetHistoryRequest = GetHistoryRequest
+Global___GetHistoryRequest: _TypeAlias = GetHistoryRequest  # noqa: Y015
 
-@typing.final
-class GetHistoryResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetHistoryResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    POINTS_FIELD_NUMBER: builtins.int
-    MISSING_NODE_IDS_FIELD_NUMBER: builtins.int
-    @property
-    def points(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HistoryPoint]: ...
-    @property
-    def missing_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    POINTS_FIELD_NUMBER: _builtins.int
+    MISSING_NODE_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def points(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryPoint]: ...
+    @_builtins.property
+    def missing_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        points: collections.abc.Iterable[global___HistoryPoint] | None = ...,
-        missing_node_ids: collections.abc.Iterable[builtins.int] | None = ...,
+        points: _abc.Iterable[Global___HistoryPoint] | None = ...,
+        missing_node_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["missing_node_ids", b"missing_node_ids", "points", b"points"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing_node_ids", b"missing_node_ids", "points", b"points"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetHistoryResponse = GetHistoryResponse
+Global___GetHistoryResponse: _TypeAlias = GetHistoryResponse  # noqa: Y015
 
-@typing.final
-class HistoryPoint(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class HistoryPoint(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TIME_FIELD_NUMBER: builtins.int
-    PUBLISHED_PER_SECOND_FIELD_NUMBER: builtins.int
-    ACKNOWLEDGED_PER_SECOND_FIELD_NUMBER: builtins.int
-    DEAD_LETTERED_PER_SECOND_FIELD_NUMBER: builtins.int
-    BACKLOG_MESSAGES_FIELD_NUMBER: builtins.int
-    IN_FLIGHT_MESSAGES_FIELD_NUMBER: builtins.int
-    PUBLISH_P50_SECONDS_FIELD_NUMBER: builtins.int
-    PUBLISH_P99_SECONDS_FIELD_NUMBER: builtins.int
-    PARTIAL_FIELD_NUMBER: builtins.int
-    published_per_second: builtins.float
-    acknowledged_per_second: builtins.float
-    dead_lettered_per_second: builtins.float
-    backlog_messages: builtins.int
-    in_flight_messages: builtins.int
-    publish_p50_seconds: builtins.float
-    publish_p99_seconds: builtins.float
-    partial: builtins.bool
-    @property
-    def time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    TIME_FIELD_NUMBER: _builtins.int
+    PUBLISHED_PER_SECOND_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_PER_SECOND_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERED_PER_SECOND_FIELD_NUMBER: _builtins.int
+    BACKLOG_MESSAGES_FIELD_NUMBER: _builtins.int
+    IN_FLIGHT_MESSAGES_FIELD_NUMBER: _builtins.int
+    PUBLISH_P50_SECONDS_FIELD_NUMBER: _builtins.int
+    PUBLISH_P99_SECONDS_FIELD_NUMBER: _builtins.int
+    PARTIAL_FIELD_NUMBER: _builtins.int
+    published_per_second: _builtins.float
+    acknowledged_per_second: _builtins.float
+    dead_lettered_per_second: _builtins.float
+    backlog_messages: _builtins.int
+    in_flight_messages: _builtins.int
+    publish_p50_seconds: _builtins.float
+    publish_p99_seconds: _builtins.float
+    partial: _builtins.bool
+    @_builtins.property
+    def time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        published_per_second: builtins.float = ...,
-        acknowledged_per_second: builtins.float = ...,
-        dead_lettered_per_second: builtins.float = ...,
-        backlog_messages: builtins.int = ...,
-        in_flight_messages: builtins.int = ...,
-        publish_p50_seconds: builtins.float | None = ...,
-        publish_p99_seconds: builtins.float | None = ...,
-        partial: builtins.bool = ...,
+        time: _timestamp_pb2.Timestamp | None = ...,
+        published_per_second: _builtins.float = ...,
+        acknowledged_per_second: _builtins.float = ...,
+        dead_lettered_per_second: _builtins.float = ...,
+        backlog_messages: _builtins.int = ...,
+        in_flight_messages: _builtins.int = ...,
+        publish_p50_seconds: _builtins.float | None = ...,
+        publish_p99_seconds: _builtins.float | None = ...,
+        partial: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_publish_p50_seconds", b"_publish_p50_seconds", "_publish_p99_seconds", b"_publish_p99_seconds", "publish_p50_seconds", b"publish_p50_seconds", "publish_p99_seconds", b"publish_p99_seconds", "time", b"time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_publish_p50_seconds", b"_publish_p50_seconds", "_publish_p99_seconds", b"_publish_p99_seconds", "acknowledged_per_second", b"acknowledged_per_second", "backlog_messages", b"backlog_messages", "dead_lettered_per_second", b"dead_lettered_per_second", "in_flight_messages", b"in_flight_messages", "partial", b"partial", "publish_p50_seconds", b"publish_p50_seconds", "publish_p99_seconds", b"publish_p99_seconds", "published_per_second", b"published_per_second", "time", b"time"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_publish_p50_seconds", b"_publish_p50_seconds"]) -> typing.Literal["publish_p50_seconds"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_publish_p99_seconds", b"_publish_p99_seconds"]) -> typing.Literal["publish_p99_seconds"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_publish_p50_seconds", b"_publish_p50_seconds", "_publish_p99_seconds", b"_publish_p99_seconds", "publish_p50_seconds", b"publish_p50_seconds", "publish_p99_seconds", b"publish_p99_seconds", "time", b"time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_publish_p50_seconds", b"_publish_p50_seconds", "_publish_p99_seconds", b"_publish_p99_seconds", "acknowledged_per_second", b"acknowledged_per_second", "backlog_messages", b"backlog_messages", "dead_lettered_per_second", b"dead_lettered_per_second", "in_flight_messages", b"in_flight_messages", "partial", b"partial", "publish_p50_seconds", b"publish_p50_seconds", "publish_p99_seconds", b"publish_p99_seconds", "published_per_second", b"published_per_second", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__publish_p50_seconds: _TypeAlias = _typing.Literal["publish_p50_seconds"]  # noqa: Y015
+    _WhichOneofArgType__publish_p50_seconds: _TypeAlias = _typing.Literal["_publish_p50_seconds", b"_publish_p50_seconds"]  # noqa: Y015
+    _WhichOneofReturnType__publish_p99_seconds: _TypeAlias = _typing.Literal["publish_p99_seconds"]  # noqa: Y015
+    _WhichOneofArgType__publish_p99_seconds: _TypeAlias = _typing.Literal["_publish_p99_seconds", b"_publish_p99_seconds"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__publish_p50_seconds) -> _WhichOneofReturnType__publish_p50_seconds | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__publish_p99_seconds) -> _WhichOneofReturnType__publish_p99_seconds | None: ...
 
-global___HistoryPoint = HistoryPoint
+Global___HistoryPoint: _TypeAlias = HistoryPoint  # noqa: Y015
 
-@typing.final
-class DiagnoseRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DiagnoseRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    STUCK_AFTER_FIELD_NUMBER: builtins.int
-    subscription: builtins.str
-    @property
-    def stuck_after(self) -> google.protobuf.duration_pb2.Duration: ...
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    STUCK_AFTER_FIELD_NUMBER: _builtins.int
+    subscription: _builtins.str
+    @_builtins.property
+    def stuck_after(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        subscription: builtins.str = ...,
-        stuck_after: google.protobuf.duration_pb2.Duration | None = ...,
+        subscription: _builtins.str = ...,
+        stuck_after: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["stuck_after", b"stuck_after"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["stuck_after", b"stuck_after", "subscription", b"subscription"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["stuck_after", b"stuck_after"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["stuck_after", b"stuck_after", "subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiagnoseRequest = DiagnoseRequest
+Global___DiagnoseRequest: _TypeAlias = DiagnoseRequest  # noqa: Y015
 
-@typing.final
-class DiagnoseResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DiagnoseResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class OmittedEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class OmittedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    FINDINGS_FIELD_NUMBER: builtins.int
-    OMITTED_FIELD_NUMBER: builtins.int
-    MISSING_NODE_IDS_FIELD_NUMBER: builtins.int
-    NOTICES_FIELD_NUMBER: builtins.int
-    @property
-    def findings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Finding]: ...
-    @property
-    def omitted(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
-    @property
-    def missing_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def notices(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Finding]: ...
+    FINDINGS_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
+    MISSING_NODE_IDS_FIELD_NUMBER: _builtins.int
+    NOTICES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]: ...
+    @_builtins.property
+    def omitted(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    @_builtins.property
+    def missing_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def notices(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]: ...
     def __init__(
         self,
         *,
-        findings: collections.abc.Iterable[global___Finding] | None = ...,
-        omitted: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        missing_node_ids: collections.abc.Iterable[builtins.int] | None = ...,
-        notices: collections.abc.Iterable[global___Finding] | None = ...,
+        findings: _abc.Iterable[Global___Finding] | None = ...,
+        omitted: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        missing_node_ids: _abc.Iterable[_builtins.int] | None = ...,
+        notices: _abc.Iterable[Global___Finding] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["findings", b"findings", "missing_node_ids", b"missing_node_ids", "notices", b"notices", "omitted", b"omitted"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings", "missing_node_ids", b"missing_node_ids", "notices", b"notices", "omitted", b"omitted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiagnoseResponse = DiagnoseResponse
+Global___DiagnoseResponse: _TypeAlias = DiagnoseResponse  # noqa: Y015
 
-@typing.final
-class Finding(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Finding(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SYMPTOM_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    CRITICAL_FIELD_NUMBER: builtins.int
-    CAUSE_FIELD_NUMBER: builtins.int
-    REMEDY_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    TOPIC_FIELD_NUMBER: builtins.int
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    symptom: builtins.str
-    kind: builtins.str
-    critical: builtins.bool
-    cause: builtins.str
-    remedy: builtins.str
-    node_id: builtins.int
-    topic: builtins.str
-    subscription: builtins.str
-    group: builtins.str
+    SYMPTOM_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    CRITICAL_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    symptom: _builtins.str
+    kind: _builtins.str
+    critical: _builtins.bool
+    cause: _builtins.str
+    remedy: _builtins.str
+    node_id: _builtins.int
+    topic: _builtins.str
+    subscription: _builtins.str
+    group: _builtins.str
     def __init__(
         self,
         *,
-        symptom: builtins.str = ...,
-        kind: builtins.str = ...,
-        critical: builtins.bool = ...,
-        cause: builtins.str = ...,
-        remedy: builtins.str = ...,
-        node_id: builtins.int = ...,
-        topic: builtins.str = ...,
-        subscription: builtins.str = ...,
-        group: builtins.str = ...,
+        symptom: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        critical: _builtins.bool = ...,
+        cause: _builtins.str = ...,
+        remedy: _builtins.str = ...,
+        node_id: _builtins.int = ...,
+        topic: _builtins.str = ...,
+        subscription: _builtins.str = ...,
+        group: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["group", b"group", "node_id", b"node_id", "subject", b"subject", "subscription", b"subscription", "topic", b"topic"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cause", b"cause", "critical", b"critical", "group", b"group", "kind", b"kind", "node_id", b"node_id", "remedy", b"remedy", "subject", b"subject", "subscription", b"subscription", "symptom", b"symptom", "topic", b"topic"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["subject", b"subject"]) -> typing.Literal["node_id", "topic", "subscription", "group"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "node_id", b"node_id", "subject", b"subject", "subscription", b"subscription", "topic", b"topic"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "critical", b"critical", "group", b"group", "kind", b"kind", "node_id", b"node_id", "remedy", b"remedy", "subject", b"subject", "subscription", b"subscription", "symptom", b"symptom", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_subject: _TypeAlias = _typing.Literal["node_id", "topic", "subscription", "group"]  # noqa: Y015
+    _WhichOneofArgType_subject: _TypeAlias = _typing.Literal["subject", b"subject"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_subject) -> _WhichOneofReturnType_subject | None: ...
 
-global___Finding = Finding
+Global___Finding: _TypeAlias = Finding  # noqa: Y015

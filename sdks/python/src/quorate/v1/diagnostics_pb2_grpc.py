@@ -5,7 +5,7 @@ import warnings
 
 from quorate.v1 import diagnostics_pb2 as quorate_dot_v1_dot_diagnostics__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quorate/v1/diagnostics_pb2_grpc.py depends on'
+        + ' but the generated code in quorate/v1/diagnostics_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class DiagnosticsServiceStub(object):
+class DiagnosticsServiceStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -61,7 +61,7 @@ class DiagnosticsServiceStub(object):
                 _registered_method=True)
 
 
-class DiagnosticsServiceServicer(object):
+class DiagnosticsServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetMetrics(self, request, context):
@@ -130,7 +130,7 @@ def add_DiagnosticsServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class DiagnosticsService(object):
+class DiagnosticsService:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -3,27 +3,27 @@
 isort:skip_file
 """
 
-import builtins
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _Accuracy:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _AccuracyEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Accuracy.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _AccuracyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Accuracy.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     ACCURACY_UNSPECIFIED: _Accuracy.ValueType  # 0
     ACCURACY_EXACT: _Accuracy.ValueType  # 1
     ACCURACY_AT_LEAST: _Accuracy.ValueType  # 2
@@ -37,46 +37,53 @@ ACCURACY_EXACT: Accuracy.ValueType  # 1
 ACCURACY_AT_LEAST: Accuracy.ValueType  # 2
 ACCURACY_AT_MOST: Accuracy.ValueType  # 3
 ACCURACY_ESTIMATE: Accuracy.ValueType  # 4
-global___Accuracy = Accuracy
+Global___Accuracy: _TypeAlias = Accuracy  # noqa: Y015
 
-@typing.final
-class Forecast(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Forecast(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TIME_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    WARNING_FIELD_NUMBER: builtins.int
-    warning: builtins.bool
-    @property
-    def time(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def window(self) -> google.protobuf.duration_pb2.Duration: ...
+    TIME_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    warning: _builtins.bool
+    @_builtins.property
+    def time(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def window(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        time: google.protobuf.duration_pb2.Duration | None = ...,
-        window: google.protobuf.duration_pb2.Duration | None = ...,
-        warning: builtins.bool = ...,
+        time: _duration_pb2.Duration | None = ...,
+        window: _duration_pb2.Duration | None = ...,
+        warning: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["time", b"time", "window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["time", b"time", "warning", b"warning", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time", "window", b"window"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["time", b"time", "warning", b"warning", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Forecast = Forecast
+Global___Forecast: _TypeAlias = Forecast  # noqa: Y015
 
-@typing.final
-class ReachedLimit(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReachedLimit(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    value: builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    value: _builtins.int
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        value: builtins.int = ...,
+        name: _builtins.str = ...,
+        value: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReachedLimit = ReachedLimit
+Global___ReachedLimit: _TypeAlias = ReachedLimit  # noqa: Y015

@@ -3,276 +3,329 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class KeyValue(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    REVISION_FIELD_NUMBER: builtins.int
-    UPDATE_TIME_FIELD_NUMBER: builtins.int
-    DELETED_FIELD_NUMBER: builtins.int
-    key: builtins.str
-    value: builtins.bytes
-    revision: builtins.str
-    deleted: builtins.bool
-    @property
-    def update_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+@_typing.final
+class KeyValue(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    UPDATE_TIME_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    value: _builtins.bytes
+    revision: _builtins.str
+    deleted: _builtins.bool
+    @_builtins.property
+    def update_time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        value: builtins.bytes = ...,
-        revision: builtins.str = ...,
-        update_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        deleted: builtins.bool = ...,
+        key: _builtins.str = ...,
+        value: _builtins.bytes = ...,
+        revision: _builtins.str = ...,
+        update_time: _timestamp_pb2.Timestamp | None = ...,
+        deleted: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["update_time", b"update_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["deleted", b"deleted", "key", b"key", "revision", b"revision", "update_time", b"update_time", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["update_time", b"update_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "key", b"key", "revision", b"revision", "update_time", b"update_time", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValue = KeyValue
+Global___KeyValue: _TypeAlias = KeyValue  # noqa: Y015
 
-@typing.final
-class GetValueRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetValueRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STORE_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    store: builtins.str
-    key: builtins.str
+    STORE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    store: _builtins.str
+    key: _builtins.str
     def __init__(
         self,
         *,
-        store: builtins.str = ...,
-        key: builtins.str = ...,
+        store: _builtins.str = ...,
+        key: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "store", b"store"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetValueRequest = GetValueRequest
+Global___GetValueRequest: _TypeAlias = GetValueRequest  # noqa: Y015
 
-@typing.final
-class GetValueResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetValueResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENTRY_FIELD_NUMBER: builtins.int
-    @property
-    def entry(self) -> global___KeyValue: ...
+    ENTRY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def entry(self) -> Global___KeyValue: ...
     def __init__(
         self,
         *,
-        entry: global___KeyValue | None = ...,
+        entry: Global___KeyValue | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["entry", b"entry"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["entry", b"entry"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetValueResponse = GetValueResponse
+Global___GetValueResponse: _TypeAlias = GetValueResponse  # noqa: Y015
 
-@typing.final
-class PutValueRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PutValueRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STORE_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    EXPECTED_REVISION_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    store: builtins.str
-    key: builtins.str
-    value: builtins.bytes
-    expected_revision: builtins.str
-    request_id: builtins.str
+    STORE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    EXPECTED_REVISION_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    store: _builtins.str
+    key: _builtins.str
+    value: _builtins.bytes
+    expected_revision: _builtins.str
+    request_id: _builtins.str
     def __init__(
         self,
         *,
-        store: builtins.str = ...,
-        key: builtins.str = ...,
-        value: builtins.bytes = ...,
-        expected_revision: builtins.str = ...,
-        request_id: builtins.str = ...,
+        store: _builtins.str = ...,
+        key: _builtins.str = ...,
+        value: _builtins.bytes = ...,
+        expected_revision: _builtins.str = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["expected_revision", b"expected_revision", "key", b"key", "request_id", b"request_id", "store", b"store", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_revision", b"expected_revision", "key", b"key", "request_id", b"request_id", "store", b"store", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutValueRequest = PutValueRequest
+Global___PutValueRequest: _TypeAlias = PutValueRequest  # noqa: Y015
 
-@typing.final
-class PutValueResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PutValueResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REVISION_FIELD_NUMBER: builtins.int
-    revision: builtins.str
+    REVISION_FIELD_NUMBER: _builtins.int
+    revision: _builtins.str
     def __init__(
         self,
         *,
-        revision: builtins.str = ...,
+        revision: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["revision", b"revision"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutValueResponse = PutValueResponse
+Global___PutValueResponse: _TypeAlias = PutValueResponse  # noqa: Y015
 
-@typing.final
-class DeleteValueRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteValueRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STORE_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    EXPECTED_REVISION_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    store: builtins.str
-    key: builtins.str
-    expected_revision: builtins.str
-    request_id: builtins.str
+    STORE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    EXPECTED_REVISION_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    store: _builtins.str
+    key: _builtins.str
+    expected_revision: _builtins.str
+    request_id: _builtins.str
     def __init__(
         self,
         *,
-        store: builtins.str = ...,
-        key: builtins.str = ...,
-        expected_revision: builtins.str = ...,
-        request_id: builtins.str = ...,
+        store: _builtins.str = ...,
+        key: _builtins.str = ...,
+        expected_revision: _builtins.str = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["expected_revision", b"expected_revision", "key", b"key", "request_id", b"request_id", "store", b"store"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_revision", b"expected_revision", "key", b"key", "request_id", b"request_id", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteValueRequest = DeleteValueRequest
+Global___DeleteValueRequest: _TypeAlias = DeleteValueRequest  # noqa: Y015
 
-@typing.final
-class DeleteValueResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteValueResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteValueResponse = DeleteValueResponse
+Global___DeleteValueResponse: _TypeAlias = DeleteValueResponse  # noqa: Y015
 
-@typing.final
-class ListValuesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListValuesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STORE_FIELD_NUMBER: builtins.int
-    PREFIX_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    KEYS_ONLY_FIELD_NUMBER: builtins.int
-    BY_REVISION_FIELD_NUMBER: builtins.int
-    store: builtins.str
-    prefix: builtins.str
-    page_size: builtins.int
-    page_token: builtins.str
-    keys_only: builtins.bool
-    by_revision: builtins.bool
-    def __init__(
-        self,
-        *,
-        store: builtins.str = ...,
-        prefix: builtins.str = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        keys_only: builtins.bool = ...,
-        by_revision: builtins.bool = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["by_revision", b"by_revision", "keys_only", b"keys_only", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "store", b"store"]) -> None: ...
-
-global___ListValuesRequest = ListValuesRequest
-
-@typing.final
-class ListValuesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    ENTRIES_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
-    @property
-    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___KeyValue]: ...
+    STORE_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    KEYS_ONLY_FIELD_NUMBER: _builtins.int
+    BY_REVISION_FIELD_NUMBER: _builtins.int
+    store: _builtins.str
+    prefix: _builtins.str
+    page_size: _builtins.int
+    page_token: _builtins.str
+    keys_only: _builtins.bool
+    by_revision: _builtins.bool
     def __init__(
         self,
         *,
-        entries: collections.abc.Iterable[global___KeyValue] | None = ...,
-        next_page_token: builtins.str = ...,
+        store: _builtins.str = ...,
+        prefix: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        keys_only: _builtins.bool = ...,
+        by_revision: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["entries", b"entries", "next_page_token", b"next_page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_revision", b"by_revision", "keys_only", b"keys_only", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListValuesResponse = ListValuesResponse
+Global___ListValuesRequest: _TypeAlias = ListValuesRequest  # noqa: Y015
 
-@typing.final
-class WatchValuesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListValuesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STORE_FIELD_NUMBER: builtins.int
-    PREFIX_FIELD_NUMBER: builtins.int
-    ONLY_NEW_FIELD_NUMBER: builtins.int
-    POSITIONS_FIELD_NUMBER: builtins.int
-    store: builtins.str
-    prefix: builtins.str
-    only_new: builtins.bool
-    @property
-    def positions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___WatchPosition]: ...
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyValue]: ...
     def __init__(
         self,
         *,
-        store: builtins.str = ...,
-        prefix: builtins.str = ...,
-        only_new: builtins.bool = ...,
-        positions: collections.abc.Iterable[global___WatchPosition] | None = ...,
+        entries: _abc.Iterable[Global___KeyValue] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["only_new", b"only_new", "positions", b"positions", "prefix", b"prefix", "store", b"store"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "next_page_token", b"next_page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WatchValuesRequest = WatchValuesRequest
+Global___ListValuesResponse: _TypeAlias = ListValuesResponse  # noqa: Y015
 
-@typing.final
-class WatchValuesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WatchValuesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CHANGES_FIELD_NUMBER: builtins.int
-    POSITIONS_FIELD_NUMBER: builtins.int
-    CAUGHT_UP_FIELD_NUMBER: builtins.int
-    caught_up: builtins.bool
-    @property
-    def changes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___KeyValue]: ...
-    @property
-    def positions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___WatchPosition]: ...
+    STORE_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    ONLY_NEW_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    store: _builtins.str
+    prefix: _builtins.str
+    only_new: _builtins.bool
+    @_builtins.property
+    def positions(self) -> _containers.RepeatedCompositeFieldContainer[Global___WatchPosition]: ...
     def __init__(
         self,
         *,
-        changes: collections.abc.Iterable[global___KeyValue] | None = ...,
-        positions: collections.abc.Iterable[global___WatchPosition] | None = ...,
-        caught_up: builtins.bool = ...,
+        store: _builtins.str = ...,
+        prefix: _builtins.str = ...,
+        only_new: _builtins.bool = ...,
+        positions: _abc.Iterable[Global___WatchPosition] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["caught_up", b"caught_up", "changes", b"changes", "positions", b"positions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_new", b"only_new", "positions", b"positions", "prefix", b"prefix", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WatchValuesResponse = WatchValuesResponse
+Global___WatchValuesRequest: _TypeAlias = WatchValuesRequest  # noqa: Y015
 
-@typing.final
-class WatchPosition(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WatchValuesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PARTITION_FIELD_NUMBER: builtins.int
-    NEXT_OFFSET_FIELD_NUMBER: builtins.int
-    COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
-    TOPIC_ID_FIELD_NUMBER: builtins.int
-    HISTORY_FIELD_NUMBER: builtins.int
-    partition: builtins.int
-    next_offset: builtins.int
-    compacted_offset: builtins.int
-    topic_id: builtins.int
-    history: builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    CAUGHT_UP_FIELD_NUMBER: _builtins.int
+    caught_up: _builtins.bool
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyValue]: ...
+    @_builtins.property
+    def positions(self) -> _containers.RepeatedCompositeFieldContainer[Global___WatchPosition]: ...
     def __init__(
         self,
         *,
-        partition: builtins.int = ...,
-        next_offset: builtins.int = ...,
-        compacted_offset: builtins.int = ...,
-        topic_id: builtins.int = ...,
-        history: builtins.int = ...,
+        changes: _abc.Iterable[Global___KeyValue] | None = ...,
+        positions: _abc.Iterable[Global___WatchPosition] | None = ...,
+        caught_up: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["compacted_offset", b"compacted_offset", "history", b"history", "next_offset", b"next_offset", "partition", b"partition", "topic_id", b"topic_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "changes", b"changes", "positions", b"positions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WatchPosition = WatchPosition
+Global___WatchValuesResponse: _TypeAlias = WatchValuesResponse  # noqa: Y015
+
+@_typing.final
+class WatchPosition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    NEXT_OFFSET_FIELD_NUMBER: _builtins.int
+    COMPACTED_OFFSET_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    next_offset: _builtins.int
+    compacted_offset: _builtins.int
+    topic_id: _builtins.int
+    history: _builtins.int
+    def __init__(
+        self,
+        *,
+        partition: _builtins.int = ...,
+        next_offset: _builtins.int = ...,
+        compacted_offset: _builtins.int = ...,
+        topic_id: _builtins.int = ...,
+        history: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted_offset", b"compacted_offset", "history", b"history", "next_offset", b"next_offset", "partition", b"partition", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WatchPosition: _TypeAlias = WatchPosition  # noqa: Y015

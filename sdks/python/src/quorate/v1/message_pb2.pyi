@@ -3,102 +3,119 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class Message(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-    @typing.final
-    class AttributesEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Message(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+    @_typing.final
+    class AttributesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    DATA_FIELD_NUMBER: builtins.int
-    ATTRIBUTES_FIELD_NUMBER: builtins.int
-    ORDERING_KEY_FIELD_NUMBER: builtins.int
-    PRIORITY_FIELD_NUMBER: builtins.int
-    DELIVER_AT_FIELD_NUMBER: builtins.int
-    EXPIRE_AT_FIELD_NUMBER: builtins.int
-    DEDUPLICATION_ID_FIELD_NUMBER: builtins.int
-    data: builtins.bytes
-    ordering_key: builtins.str
-    priority: builtins.int
-    deduplication_id: builtins.str
-    @property
-    def attributes(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
-    @property
-    def deliver_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    @property
-    def expire_at(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    DATA_FIELD_NUMBER: _builtins.int
+    ATTRIBUTES_FIELD_NUMBER: _builtins.int
+    ORDERING_KEY_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    DELIVER_AT_FIELD_NUMBER: _builtins.int
+    EXPIRE_AT_FIELD_NUMBER: _builtins.int
+    DEDUPLICATION_ID_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    ordering_key: _builtins.str
+    priority: _builtins.int
+    deduplication_id: _builtins.str
+    @_builtins.property
+    def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def deliver_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def expire_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        data: builtins.bytes = ...,
-        attributes: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        ordering_key: builtins.str = ...,
-        priority: builtins.int = ...,
-        deliver_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        expire_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        deduplication_id: builtins.str | None = ...,
+        data: _builtins.bytes = ...,
+        attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        ordering_key: _builtins.str = ...,
+        priority: _builtins.int = ...,
+        deliver_at: _timestamp_pb2.Timestamp | None = ...,
+        expire_at: _timestamp_pb2.Timestamp | None = ...,
+        deduplication_id: _builtins.str | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_deduplication_id", b"_deduplication_id", "deduplication_id", b"deduplication_id", "deliver_at", b"deliver_at", "expire_at", b"expire_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_deduplication_id", b"_deduplication_id", "attributes", b"attributes", "data", b"data", "deduplication_id", b"deduplication_id", "deliver_at", b"deliver_at", "expire_at", b"expire_at", "ordering_key", b"ordering_key", "priority", b"priority"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_deduplication_id", b"_deduplication_id"]) -> typing.Literal["deduplication_id"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_deduplication_id", b"_deduplication_id", "deduplication_id", b"deduplication_id", "deliver_at", b"deliver_at", "expire_at", b"expire_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deduplication_id", b"_deduplication_id", "attributes", b"attributes", "data", b"data", "deduplication_id", b"deduplication_id", "deliver_at", b"deliver_at", "expire_at", b"expire_at", "ordering_key", b"ordering_key", "priority", b"priority"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__deduplication_id: _TypeAlias = _typing.Literal["deduplication_id"]  # noqa: Y015
+    _WhichOneofArgType__deduplication_id: _TypeAlias = _typing.Literal["_deduplication_id", b"_deduplication_id"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__deduplication_id) -> _WhichOneofReturnType__deduplication_id | None: ...
 
-global___Message = Message
+Global___Message: _TypeAlias = Message  # noqa: Y015
 
-@typing.final
-class ReceivedMessage(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReceivedMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGE_FIELD_NUMBER: builtins.int
-    MESSAGE_ID_FIELD_NUMBER: builtins.int
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    OFFSET_FIELD_NUMBER: builtins.int
-    PUBLISH_TIME_FIELD_NUMBER: builtins.int
-    PUBLISHER_ID_FIELD_NUMBER: builtins.int
-    message_id: builtins.str
-    topic: builtins.str
-    partition: builtins.int
-    offset: builtins.int
-    publisher_id: builtins.str
-    @property
-    def message(self) -> global___Message: ...
-    @property
-    def publish_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    PUBLISH_TIME_FIELD_NUMBER: _builtins.int
+    PUBLISHER_ID_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
+    topic: _builtins.str
+    partition: _builtins.int
+    offset: _builtins.int
+    publisher_id: _builtins.str
+    @_builtins.property
+    def message(self) -> Global___Message: ...
+    @_builtins.property
+    def publish_time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        message: global___Message | None = ...,
-        message_id: builtins.str = ...,
-        topic: builtins.str = ...,
-        partition: builtins.int = ...,
-        offset: builtins.int = ...,
-        publish_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        publisher_id: builtins.str = ...,
+        message: Global___Message | None = ...,
+        message_id: _builtins.str = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int = ...,
+        offset: _builtins.int = ...,
+        publish_time: _timestamp_pb2.Timestamp | None = ...,
+        publisher_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["message", b"message", "publish_time", b"publish_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["message", b"message", "message_id", b"message_id", "offset", b"offset", "partition", b"partition", "publish_time", b"publish_time", "publisher_id", b"publisher_id", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "publish_time", b"publish_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "message_id", b"message_id", "offset", b"offset", "partition", b"partition", "publish_time", b"publish_time", "publisher_id", b"publisher_id", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReceivedMessage = ReceivedMessage
+Global___ReceivedMessage: _TypeAlias = ReceivedMessage  # noqa: Y015

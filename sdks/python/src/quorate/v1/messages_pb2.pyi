@@ -3,33 +3,33 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import quorate.v1.message_pb2
-import quorate.v1.publisher_pb2
-import quorate.v1.reader_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quorate.v1 import message_pb2 as _message_pb2
+from quorate.v1 import publisher_pb2 as _publisher_pb2
+from quorate.v1 import reader_pb2 as _reader_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _MessageState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _MessageStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_MessageState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _MessageStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MessageState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     MESSAGE_STATE_UNSPECIFIED: _MessageState.ValueType  # 0
     MESSAGE_STATE_SCHEDULED: _MessageState.ValueType  # 1
     MESSAGE_STATE_WAITING: _MessageState.ValueType  # 2
@@ -53,14 +53,14 @@ MESSAGE_STATE_DEAD: MessageState.ValueType  # 6
 MESSAGE_STATE_CANCELLED: MessageState.ValueType  # 7
 MESSAGE_STATE_EXPIRED: MessageState.ValueType  # 8
 MESSAGE_STATE_UNKNOWN: MessageState.ValueType  # 9
-global___MessageState = MessageState
+Global___MessageState: _TypeAlias = MessageState  # noqa: Y015
 
 class _UnknownReason:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _UnknownReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_UnknownReason.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _UnknownReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_UnknownReason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     UNKNOWN_REASON_UNSPECIFIED: _UnknownReason.ValueType  # 0
     UNKNOWN_REASON_NOT_FOUND: _UnknownReason.ValueType  # 1
     UNKNOWN_REASON_FILTERED: _UnknownReason.ValueType  # 2
@@ -78,517 +78,596 @@ UNKNOWN_REASON_BEFORE_START: UnknownReason.ValueType  # 3
 UNKNOWN_REASON_HANDLED_BEFORE: UnknownReason.ValueType  # 4
 UNKNOWN_REASON_FAILED: UnknownReason.ValueType  # 5
 UNKNOWN_REASON_NOT_RECORDED: UnknownReason.ValueType  # 6
-global___UnknownReason = UnknownReason
+Global___UnknownReason: _TypeAlias = UnknownReason  # noqa: Y015
 
-@typing.final
-class MessageStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MessageStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STATE_FIELD_NUMBER: builtins.int
-    ATTEMPTS_FIELD_NUMBER: builtins.int
-    NEXT_TIME_FIELD_NUMBER: builtins.int
-    LAST_ERROR_FIELD_NUMBER: builtins.int
-    UNKNOWN_REASON_FIELD_NUMBER: builtins.int
-    state: global___MessageState.ValueType
-    attempts: builtins.int
-    last_error: builtins.str
-    unknown_reason: global___UnknownReason.ValueType
-    @property
-    def next_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    STATE_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    NEXT_TIME_FIELD_NUMBER: _builtins.int
+    LAST_ERROR_FIELD_NUMBER: _builtins.int
+    UNKNOWN_REASON_FIELD_NUMBER: _builtins.int
+    state: Global___MessageState.ValueType
+    attempts: _builtins.int
+    last_error: _builtins.str
+    unknown_reason: Global___UnknownReason.ValueType
+    @_builtins.property
+    def next_time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        state: global___MessageState.ValueType = ...,
-        attempts: builtins.int = ...,
-        next_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        last_error: builtins.str = ...,
-        unknown_reason: global___UnknownReason.ValueType = ...,
+        state: Global___MessageState.ValueType = ...,
+        attempts: _builtins.int = ...,
+        next_time: _timestamp_pb2.Timestamp | None = ...,
+        last_error: _builtins.str = ...,
+        unknown_reason: Global___UnknownReason.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["next_time", b"next_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["attempts", b"attempts", "last_error", b"last_error", "next_time", b"next_time", "state", b"state", "unknown_reason", b"unknown_reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["next_time", b"next_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "last_error", b"last_error", "next_time", b"next_time", "state", b"state", "unknown_reason", b"unknown_reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MessageStatus = MessageStatus
+Global___MessageStatus: _TypeAlias = MessageStatus  # noqa: Y015
 
-@typing.final
-class GetMessageStatusRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetMessageStatusRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGE_ID_FIELD_NUMBER: builtins.int
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    WAIT_FIELD_NUMBER: builtins.int
-    message_id: builtins.str
-    subscription: builtins.str
-    @property
-    def wait(self) -> google.protobuf.duration_pb2.Duration: ...
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
+    subscription: _builtins.str
+    @_builtins.property
+    def wait(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        message_id: builtins.str = ...,
-        subscription: builtins.str = ...,
-        wait: google.protobuf.duration_pb2.Duration | None = ...,
+        message_id: _builtins.str = ...,
+        subscription: _builtins.str = ...,
+        wait: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["wait", b"wait"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["message_id", b"message_id", "subscription", b"subscription", "wait", b"wait"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["wait", b"wait"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message_id", b"message_id", "subscription", b"subscription", "wait", b"wait"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetMessageStatusRequest = GetMessageStatusRequest
+Global___GetMessageStatusRequest: _TypeAlias = GetMessageStatusRequest  # noqa: Y015
 
-@typing.final
-class GetMessageStatusResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetMessageStatusResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STATUS_FIELD_NUMBER: builtins.int
-    @property
-    def status(self) -> global___MessageStatus: ...
+    STATUS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def status(self) -> Global___MessageStatus: ...
     def __init__(
         self,
         *,
-        status: global___MessageStatus | None = ...,
+        status: Global___MessageStatus | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["status", b"status"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["status", b"status"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetMessageStatusResponse = GetMessageStatusResponse
+Global___GetMessageStatusResponse: _TypeAlias = GetMessageStatusResponse  # noqa: Y015
 
-@typing.final
-class WatchMessagesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WatchMessagesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ADD_FIELD_NUMBER: builtins.int
-    REMOVE_FIELD_NUMBER: builtins.int
-    @property
-    def add(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___MessageWatch]: ...
-    @property
-    def remove(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    ADD_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def add(self) -> _containers.RepeatedCompositeFieldContainer[Global___MessageWatch]: ...
+    @_builtins.property
+    def remove(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        add: collections.abc.Iterable[global___MessageWatch] | None = ...,
-        remove: collections.abc.Iterable[builtins.int] | None = ...,
+        add: _abc.Iterable[Global___MessageWatch] | None = ...,
+        remove: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["add", b"add", "remove", b"remove"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "remove", b"remove"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WatchMessagesRequest = WatchMessagesRequest
+Global___WatchMessagesRequest: _TypeAlias = WatchMessagesRequest  # noqa: Y015
 
-@typing.final
-class MessageWatch(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MessageWatch(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WATCH_ID_FIELD_NUMBER: builtins.int
-    MESSAGE_ID_FIELD_NUMBER: builtins.int
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    watch_id: builtins.int
-    message_id: builtins.str
-    subscription: builtins.str
+    WATCH_ID_FIELD_NUMBER: _builtins.int
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    watch_id: _builtins.int
+    message_id: _builtins.str
+    subscription: _builtins.str
     def __init__(
         self,
         *,
-        watch_id: builtins.int = ...,
-        message_id: builtins.str = ...,
-        subscription: builtins.str = ...,
+        watch_id: _builtins.int = ...,
+        message_id: _builtins.str = ...,
+        subscription: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["message_id", b"message_id", "subscription", b"subscription", "watch_id", b"watch_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message_id", b"message_id", "subscription", b"subscription", "watch_id", b"watch_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MessageWatch = MessageWatch
+Global___MessageWatch: _TypeAlias = MessageWatch  # noqa: Y015
 
-@typing.final
-class WatchMessagesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WatchMessagesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESULTS_FIELD_NUMBER: builtins.int
-    @property
-    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___MessageWatchResult]: ...
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___MessageWatchResult]: ...
     def __init__(
         self,
         *,
-        results: collections.abc.Iterable[global___MessageWatchResult] | None = ...,
+        results: _abc.Iterable[Global___MessageWatchResult] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["results", b"results"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WatchMessagesResponse = WatchMessagesResponse
+Global___WatchMessagesResponse: _TypeAlias = WatchMessagesResponse  # noqa: Y015
 
-@typing.final
-class MessageWatchResult(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MessageWatchResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WATCH_ID_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    watch_id: builtins.int
-    @property
-    def status(self) -> global___MessageStatus: ...
-    @property
-    def error(self) -> quorate.v1.publisher_pb2.PublishError: ...
+    WATCH_ID_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    watch_id: _builtins.int
+    @_builtins.property
+    def status(self) -> Global___MessageStatus: ...
+    @_builtins.property
+    def error(self) -> _publisher_pb2.PublishError: ...
     def __init__(
         self,
         *,
-        watch_id: builtins.int = ...,
-        status: global___MessageStatus | None = ...,
-        error: quorate.v1.publisher_pb2.PublishError | None = ...,
+        watch_id: _builtins.int = ...,
+        status: Global___MessageStatus | None = ...,
+        error: _publisher_pb2.PublishError | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["error", b"error", "outcome", b"outcome", "status", b"status"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "outcome", b"outcome", "status", b"status", "watch_id", b"watch_id"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["outcome", b"outcome"]) -> typing.Literal["status", "error"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "outcome", b"outcome", "status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "outcome", b"outcome", "status", b"status", "watch_id", b"watch_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["status", "error"]  # noqa: Y015
+    _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
 
-global___MessageWatchResult = MessageWatchResult
+Global___MessageWatchResult: _TypeAlias = MessageWatchResult  # noqa: Y015
 
-@typing.final
-class CancelMessageRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CancelMessageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGE_ID_FIELD_NUMBER: builtins.int
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    EVEN_IF_RUNNING_FIELD_NUMBER: builtins.int
-    message_id: builtins.str
-    subscription: builtins.str
-    even_if_running: builtins.bool
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    EVEN_IF_RUNNING_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
+    subscription: _builtins.str
+    even_if_running: _builtins.bool
     def __init__(
         self,
         *,
-        message_id: builtins.str = ...,
-        subscription: builtins.str = ...,
-        even_if_running: builtins.bool = ...,
+        message_id: _builtins.str = ...,
+        subscription: _builtins.str = ...,
+        even_if_running: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["even_if_running", b"even_if_running", "message_id", b"message_id", "subscription", b"subscription"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["even_if_running", b"even_if_running", "message_id", b"message_id", "subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CancelMessageRequest = CancelMessageRequest
+Global___CancelMessageRequest: _TypeAlias = CancelMessageRequest  # noqa: Y015
 
-@typing.final
-class CancelMessageResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CancelMessageResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CANCELLED_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    cancelled: builtins.bool
-    @property
-    def status(self) -> global___MessageStatus: ...
+    CANCELLED_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    cancelled: _builtins.bool
+    @_builtins.property
+    def status(self) -> Global___MessageStatus: ...
     def __init__(
         self,
         *,
-        cancelled: builtins.bool = ...,
-        status: global___MessageStatus | None = ...,
+        cancelled: _builtins.bool = ...,
+        status: Global___MessageStatus | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["status", b"status"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cancelled", b"cancelled", "status", b"status"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CancelMessageResponse = CancelMessageResponse
+Global___CancelMessageResponse: _TypeAlias = CancelMessageResponse  # noqa: Y015
 
-@typing.final
-class GetMessageRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetMessageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGE_ID_FIELD_NUMBER: builtins.int
-    message_id: builtins.str
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
     def __init__(
         self,
         *,
-        message_id: builtins.str = ...,
+        message_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["message_id", b"message_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message_id", b"message_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetMessageRequest = GetMessageRequest
+Global___GetMessageRequest: _TypeAlias = GetMessageRequest  # noqa: Y015
 
-@typing.final
-class GetMessageResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetMessageResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGE_FIELD_NUMBER: builtins.int
-    @property
-    def message(self) -> quorate.v1.message_pb2.ReceivedMessage: ...
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def message(self) -> _message_pb2.ReceivedMessage: ...
     def __init__(
         self,
         *,
-        message: quorate.v1.message_pb2.ReceivedMessage | None = ...,
+        message: _message_pb2.ReceivedMessage | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["message", b"message"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["message", b"message"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetMessageResponse = GetMessageResponse
+Global___GetMessageResponse: _TypeAlias = GetMessageResponse  # noqa: Y015
 
-@typing.final
-class TraceMessageRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TraceMessageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGE_ID_FIELD_NUMBER: builtins.int
-    SEARCH_FIELD_NUMBER: builtins.int
-    message_id: builtins.str
-    @property
-    def search(self) -> google.protobuf.duration_pb2.Duration: ...
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
+    @_builtins.property
+    def search(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        message_id: builtins.str = ...,
-        search: google.protobuf.duration_pb2.Duration | None = ...,
+        message_id: _builtins.str = ...,
+        search: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["search", b"search"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["message_id", b"message_id", "search", b"search"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["search", b"search"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message_id", b"message_id", "search", b"search"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TraceMessageRequest = TraceMessageRequest
+Global___TraceMessageRequest: _TypeAlias = TraceMessageRequest  # noqa: Y015
 
-@typing.final
-class TraceMessageResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TraceMessageResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    OFFSET_FIELD_NUMBER: builtins.int
-    BYTES_FIELD_NUMBER: builtins.int
-    ORDERING_KEY_FIELD_NUMBER: builtins.int
-    EVENTS_FIELD_NUMBER: builtins.int
-    SUBSCRIPTIONS_FIELD_NUMBER: builtins.int
-    UNSEARCHED_ENTRIES_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    partition: builtins.int
-    offset: builtins.int
-    bytes: builtins.int
-    ordering_key: builtins.str
-    unsearched_entries: builtins.int
-    @property
-    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TraceEvent]: ...
-    @property
-    def subscriptions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SubscriptionTrace]: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    ORDERING_KEY_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
+    UNSEARCHED_ENTRIES_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    partition: _builtins.int
+    offset: _builtins.int
+    bytes: _builtins.int
+    ordering_key: _builtins.str
+    unsearched_entries: _builtins.int
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___TraceEvent]: ...
+    @_builtins.property
+    def subscriptions(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubscriptionTrace]: ...
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        partition: builtins.int = ...,
-        offset: builtins.int = ...,
-        bytes: builtins.int = ...,
-        ordering_key: builtins.str = ...,
-        events: collections.abc.Iterable[global___TraceEvent] | None = ...,
-        subscriptions: collections.abc.Iterable[global___SubscriptionTrace] | None = ...,
-        unsearched_entries: builtins.int = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int = ...,
+        offset: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+        ordering_key: _builtins.str = ...,
+        events: _abc.Iterable[Global___TraceEvent] | None = ...,
+        subscriptions: _abc.Iterable[Global___SubscriptionTrace] | None = ...,
+        unsearched_entries: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "events", b"events", "offset", b"offset", "ordering_key", b"ordering_key", "partition", b"partition", "subscriptions", b"subscriptions", "topic", b"topic", "unsearched_entries", b"unsearched_entries"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "events", b"events", "offset", b"offset", "ordering_key", b"ordering_key", "partition", b"partition", "subscriptions", b"subscriptions", "topic", b"topic", "unsearched_entries", b"unsearched_entries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TraceMessageResponse = TraceMessageResponse
+Global___TraceMessageResponse: _TypeAlias = TraceMessageResponse  # noqa: Y015
 
-@typing.final
-class SubscriptionTrace(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SubscriptionTrace(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    DETAIL_FIELD_NUMBER: builtins.int
-    EVENTS_FIELD_NUMBER: builtins.int
-    COPIES_FIELD_NUMBER: builtins.int
-    OMITTED_COPIES_FIELD_NUMBER: builtins.int
-    subscription: builtins.str
-    state: builtins.str
-    detail: builtins.str
-    omitted_copies: builtins.int
-    @property
-    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TraceEvent]: ...
-    @property
-    def copies(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TraceCopy]: ...
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    OMITTED_COPIES_FIELD_NUMBER: _builtins.int
+    subscription: _builtins.str
+    state: _builtins.str
+    detail: _builtins.str
+    omitted_copies: _builtins.int
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___TraceEvent]: ...
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___TraceCopy]: ...
     def __init__(
         self,
         *,
-        subscription: builtins.str = ...,
-        state: builtins.str = ...,
-        detail: builtins.str = ...,
-        events: collections.abc.Iterable[global___TraceEvent] | None = ...,
-        copies: collections.abc.Iterable[global___TraceCopy] | None = ...,
-        omitted_copies: builtins.int = ...,
+        subscription: _builtins.str = ...,
+        state: _builtins.str = ...,
+        detail: _builtins.str = ...,
+        events: _abc.Iterable[Global___TraceEvent] | None = ...,
+        copies: _abc.Iterable[Global___TraceCopy] | None = ...,
+        omitted_copies: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["copies", b"copies", "detail", b"detail", "events", b"events", "omitted_copies", b"omitted_copies", "state", b"state", "subscription", b"subscription"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "detail", b"detail", "events", b"events", "omitted_copies", b"omitted_copies", "state", b"state", "subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SubscriptionTrace = SubscriptionTrace
+Global___SubscriptionTrace: _TypeAlias = SubscriptionTrace  # noqa: Y015
 
-@typing.final
-class TraceCopy(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TraceCopy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    MESSAGE_ID_FIELD_NUMBER: builtins.int
-    kind: builtins.str
-    topic: builtins.str
-    partition: builtins.int
-    message_id: builtins.str
+    KIND_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    topic: _builtins.str
+    partition: _builtins.int
+    message_id: _builtins.str
     def __init__(
         self,
         *,
-        kind: builtins.str = ...,
-        topic: builtins.str = ...,
-        partition: builtins.int = ...,
-        message_id: builtins.str = ...,
+        kind: _builtins.str = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int = ...,
+        message_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["kind", b"kind", "message_id", b"message_id", "partition", b"partition", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "message_id", b"message_id", "partition", b"partition", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TraceCopy = TraceCopy
+Global___TraceCopy: _TypeAlias = TraceCopy  # noqa: Y015
 
-@typing.final
-class TraceEvent(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TraceEvent(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    TIME_FIELD_NUMBER: builtins.int
-    DETAIL_FIELD_NUMBER: builtins.int
-    kind: builtins.str
-    detail: builtins.str
-    @property
-    def time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    KIND_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    detail: _builtins.str
+    @_builtins.property
+    def time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        kind: builtins.str = ...,
-        time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        detail: builtins.str = ...,
+        kind: _builtins.str = ...,
+        time: _timestamp_pb2.Timestamp | None = ...,
+        detail: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["time", b"time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["detail", b"detail", "kind", b"kind", "time", b"time"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "kind", b"kind", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TraceEvent = TraceEvent
+Global___TraceEvent: _TypeAlias = TraceEvent  # noqa: Y015
 
-@typing.final
-class ListMessagesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListMessagesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITIONS_FIELD_NUMBER: builtins.int
-    START_FIELD_NUMBER: builtins.int
-    END_TIME_FIELD_NUMBER: builtins.int
-    ORDERING_KEY_FIELD_NUMBER: builtins.int
-    FILTER_FIELD_NUMBER: builtins.int
-    WITHOUT_DATA_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    STATES_FIELD_NUMBER: builtins.int
-    NEWEST_FIRST_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    ordering_key: builtins.str
-    filter: builtins.str
-    without_data: builtins.bool
-    page_size: builtins.int
-    page_token: builtins.str
-    subscription: builtins.str
-    newest_first: builtins.bool
-    @property
-    def partitions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def start(self) -> quorate.v1.reader_pb2.Position: ...
-    @property
-    def end_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    @property
-    def states(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[global___MessageState.ValueType]: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    END_TIME_FIELD_NUMBER: _builtins.int
+    ORDERING_KEY_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    WITHOUT_DATA_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    STATES_FIELD_NUMBER: _builtins.int
+    NEWEST_FIRST_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    ordering_key: _builtins.str
+    filter: _builtins.str
+    without_data: _builtins.bool
+    page_size: _builtins.int
+    page_token: _builtins.str
+    subscription: _builtins.str
+    newest_first: _builtins.bool
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def start(self) -> _reader_pb2.Position: ...
+    @_builtins.property
+    def end_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def states(self) -> _containers.RepeatedScalarFieldContainer[Global___MessageState.ValueType]: ...
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        partitions: collections.abc.Iterable[builtins.int] | None = ...,
-        start: quorate.v1.reader_pb2.Position | None = ...,
-        end_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        ordering_key: builtins.str = ...,
-        filter: builtins.str = ...,
-        without_data: builtins.bool = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        subscription: builtins.str = ...,
-        states: collections.abc.Iterable[global___MessageState.ValueType] | None = ...,
-        newest_first: builtins.bool = ...,
+        topic: _builtins.str = ...,
+        partitions: _abc.Iterable[_builtins.int] | None = ...,
+        start: _reader_pb2.Position | None = ...,
+        end_time: _timestamp_pb2.Timestamp | None = ...,
+        ordering_key: _builtins.str = ...,
+        filter: _builtins.str = ...,
+        without_data: _builtins.bool = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        subscription: _builtins.str = ...,
+        states: _abc.Iterable[Global___MessageState.ValueType] | None = ...,
+        newest_first: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["end_time", b"end_time", "start", b"start"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["end_time", b"end_time", "filter", b"filter", "newest_first", b"newest_first", "ordering_key", b"ordering_key", "page_size", b"page_size", "page_token", b"page_token", "partitions", b"partitions", "start", b"start", "states", b"states", "subscription", b"subscription", "topic", b"topic", "without_data", b"without_data"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "start", b"start"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "filter", b"filter", "newest_first", b"newest_first", "ordering_key", b"ordering_key", "page_size", b"page_size", "page_token", b"page_token", "partitions", b"partitions", "start", b"start", "states", b"states", "subscription", b"subscription", "topic", b"topic", "without_data", b"without_data"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListMessagesRequest = ListMessagesRequest
+Global___ListMessagesRequest: _TypeAlias = ListMessagesRequest  # noqa: Y015
 
-@typing.final
-class ListMessagesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListMessagesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGES_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    STATUSES_FIELD_NUMBER: builtins.int
-    NEWEST_FIRST_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
-    newest_first: builtins.bool
-    @property
-    def messages(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[quorate.v1.message_pb2.ReceivedMessage]: ...
-    @property
-    def statuses(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___MessageStatus]: ...
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    STATUSES_FIELD_NUMBER: _builtins.int
+    NEWEST_FIRST_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    newest_first: _builtins.bool
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedCompositeFieldContainer[_message_pb2.ReceivedMessage]: ...
+    @_builtins.property
+    def statuses(self) -> _containers.RepeatedCompositeFieldContainer[Global___MessageStatus]: ...
     def __init__(
         self,
         *,
-        messages: collections.abc.Iterable[quorate.v1.message_pb2.ReceivedMessage] | None = ...,
-        next_page_token: builtins.str = ...,
-        statuses: collections.abc.Iterable[global___MessageStatus] | None = ...,
-        newest_first: builtins.bool = ...,
+        messages: _abc.Iterable[_message_pb2.ReceivedMessage] | None = ...,
+        next_page_token: _builtins.str = ...,
+        statuses: _abc.Iterable[Global___MessageStatus] | None = ...,
+        newest_first: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["messages", b"messages", "newest_first", b"newest_first", "next_page_token", b"next_page_token", "statuses", b"statuses"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "newest_first", b"newest_first", "next_page_token", b"next_page_token", "statuses", b"statuses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListMessagesResponse = ListMessagesResponse
+Global___ListMessagesResponse: _TypeAlias = ListMessagesResponse  # noqa: Y015
 
-@typing.final
-class DeleteMessagesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteMessagesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGE_IDS_FIELD_NUMBER: builtins.int
-    @property
-    def message_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    MESSAGE_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def message_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        message_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        message_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["message_ids", b"message_ids"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message_ids", b"message_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteMessagesRequest = DeleteMessagesRequest
+Global___DeleteMessagesRequest: _TypeAlias = DeleteMessagesRequest  # noqa: Y015
 
-@typing.final
-class DeleteMessagesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteMessagesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DELETED_FIELD_NUMBER: builtins.int
-    ABSENT_FIELD_NUMBER: builtins.int
-    deleted: builtins.int
-    absent: builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    ABSENT_FIELD_NUMBER: _builtins.int
+    deleted: _builtins.int
+    absent: _builtins.int
     def __init__(
         self,
         *,
-        deleted: builtins.int = ...,
-        absent: builtins.int = ...,
+        deleted: _builtins.int = ...,
+        absent: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["absent", b"absent", "deleted", b"deleted"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "deleted", b"deleted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteMessagesResponse = DeleteMessagesResponse
+Global___DeleteMessagesResponse: _TypeAlias = DeleteMessagesResponse  # noqa: Y015
 
-@typing.final
-class PurgeMessagesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PurgeMessagesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    BEFORE_FIELD_NUMBER: builtins.int
-    PARTITIONS_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    @property
-    def before(self) -> quorate.v1.reader_pb2.Position: ...
-    @property
-    def partitions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[quorate.v1.reader_pb2.PartitionPosition]: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    @_builtins.property
+    def before(self) -> _reader_pb2.Position: ...
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedCompositeFieldContainer[_reader_pb2.PartitionPosition]: ...
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        before: quorate.v1.reader_pb2.Position | None = ...,
-        partitions: collections.abc.Iterable[quorate.v1.reader_pb2.PartitionPosition] | None = ...,
+        topic: _builtins.str = ...,
+        before: _reader_pb2.Position | None = ...,
+        partitions: _abc.Iterable[_reader_pb2.PartitionPosition] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["before", b"before"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["before", b"before", "partitions", b"partitions", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["before", b"before"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "partitions", b"partitions", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PurgeMessagesRequest = PurgeMessagesRequest
+Global___PurgeMessagesRequest: _TypeAlias = PurgeMessagesRequest  # noqa: Y015
 
-@typing.final
-class PurgeMessagesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PurgeMessagesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DELETED_FIELD_NUMBER: builtins.int
-    deleted: builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    deleted: _builtins.int
     def __init__(
         self,
         *,
-        deleted: builtins.int = ...,
+        deleted: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["deleted", b"deleted"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PurgeMessagesResponse = PurgeMessagesResponse
+Global___PurgeMessagesResponse: _TypeAlias = PurgeMessagesResponse  # noqa: Y015

@@ -3,30 +3,30 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import quorate.v1.message_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quorate.v1 import message_pb2 as _message_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _Consistency:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ConsistencyEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Consistency.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consistency.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     CONSISTENCY_UNSPECIFIED: _Consistency.ValueType  # 0
     CONSISTENCY_LEADER: _Consistency.ValueType  # 1
     CONSISTENCY_LOCAL: _Consistency.ValueType  # 2
@@ -36,295 +36,351 @@ class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper): ...
 CONSISTENCY_UNSPECIFIED: Consistency.ValueType  # 0
 CONSISTENCY_LEADER: Consistency.ValueType  # 1
 CONSISTENCY_LOCAL: Consistency.ValueType  # 2
-global___Consistency = Consistency
+Global___Consistency: _TypeAlias = Consistency  # noqa: Y015
 
-@typing.final
-class ReadRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReadRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class NextOffsetsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class NextOffsetsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.int
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.int = ...,
-            value: builtins.int = ...,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITIONS_FIELD_NUMBER: builtins.int
-    START_FIELD_NUMBER: builtins.int
-    STOP_AT_END_FIELD_NUMBER: builtins.int
-    AS_BATCHES_FIELD_NUMBER: builtins.int
-    CONSISTENCY_FIELD_NUMBER: builtins.int
-    FILTER_FIELD_NUMBER: builtins.int
-    NEXT_OFFSETS_FIELD_NUMBER: builtins.int
-    REPORT_START_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    stop_at_end: builtins.bool
-    as_batches: builtins.bool
-    consistency: global___Consistency.ValueType
-    filter: builtins.str
-    report_start: builtins.bool
-    @property
-    def partitions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PartitionPosition]: ...
-    @property
-    def start(self) -> global___Position: ...
-    @property
-    def next_offsets(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.int]: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    STOP_AT_END_FIELD_NUMBER: _builtins.int
+    AS_BATCHES_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    NEXT_OFFSETS_FIELD_NUMBER: _builtins.int
+    REPORT_START_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    stop_at_end: _builtins.bool
+    as_batches: _builtins.bool
+    consistency: Global___Consistency.ValueType
+    filter: _builtins.str
+    report_start: _builtins.bool
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionPosition]: ...
+    @_builtins.property
+    def start(self) -> Global___Position: ...
+    @_builtins.property
+    def next_offsets(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]: ...
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        partitions: collections.abc.Iterable[global___PartitionPosition] | None = ...,
-        start: global___Position | None = ...,
-        stop_at_end: builtins.bool = ...,
-        as_batches: builtins.bool = ...,
-        consistency: global___Consistency.ValueType = ...,
-        filter: builtins.str = ...,
-        next_offsets: collections.abc.Mapping[builtins.int, builtins.int] | None = ...,
-        report_start: builtins.bool = ...,
+        topic: _builtins.str = ...,
+        partitions: _abc.Iterable[Global___PartitionPosition] | None = ...,
+        start: Global___Position | None = ...,
+        stop_at_end: _builtins.bool = ...,
+        as_batches: _builtins.bool = ...,
+        consistency: Global___Consistency.ValueType = ...,
+        filter: _builtins.str = ...,
+        next_offsets: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        report_start: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["start", b"start"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["as_batches", b"as_batches", "consistency", b"consistency", "filter", b"filter", "next_offsets", b"next_offsets", "partitions", b"partitions", "report_start", b"report_start", "start", b"start", "stop_at_end", b"stop_at_end", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["start", b"start"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_batches", b"as_batches", "consistency", b"consistency", "filter", b"filter", "next_offsets", b"next_offsets", "partitions", b"partitions", "report_start", b"report_start", "start", b"start", "stop_at_end", b"stop_at_end", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReadRequest = ReadRequest
+Global___ReadRequest: _TypeAlias = ReadRequest  # noqa: Y015
 
-@typing.final
-class PartitionPosition(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PartitionPosition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PARTITION_FIELD_NUMBER: builtins.int
-    START_FIELD_NUMBER: builtins.int
-    partition: builtins.int
-    @property
-    def start(self) -> global___Position: ...
+    PARTITION_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    @_builtins.property
+    def start(self) -> Global___Position: ...
     def __init__(
         self,
         *,
-        partition: builtins.int = ...,
-        start: global___Position | None = ...,
+        partition: _builtins.int = ...,
+        start: Global___Position | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["start", b"start"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["partition", b"partition", "start", b"start"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["start", b"start"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PartitionPosition = PartitionPosition
+Global___PartitionPosition: _TypeAlias = PartitionPosition  # noqa: Y015
 
-@typing.final
-class Position(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Position(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Earliest(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class Earliest(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
         def __init__(
             self,
         ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class Latest(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class Latest(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
         def __init__(
             self,
         ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    OFFSET_FIELD_NUMBER: builtins.int
-    TIME_FIELD_NUMBER: builtins.int
-    EARLIEST_FIELD_NUMBER: builtins.int
-    LATEST_FIELD_NUMBER: builtins.int
-    LAST_FIELD_NUMBER: builtins.int
-    offset: builtins.int
-    last: builtins.int
-    @property
-    def time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    @property
-    def earliest(self) -> global___Position.Earliest: ...
-    @property
-    def latest(self) -> global___Position.Latest: ...
+    OFFSET_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    EARLIEST_FIELD_NUMBER: _builtins.int
+    LATEST_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    last: _builtins.int
+    @_builtins.property
+    def time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def earliest(self) -> Global___Position.Earliest: ...
+    @_builtins.property
+    def latest(self) -> Global___Position.Latest: ...
     def __init__(
         self,
         *,
-        offset: builtins.int = ...,
-        time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        earliest: global___Position.Earliest | None = ...,
-        latest: global___Position.Latest | None = ...,
-        last: builtins.int = ...,
+        offset: _builtins.int = ...,
+        time: _timestamp_pb2.Timestamp | None = ...,
+        earliest: Global___Position.Earliest | None = ...,
+        latest: Global___Position.Latest | None = ...,
+        last: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["earliest", b"earliest", "last", b"last", "latest", b"latest", "offset", b"offset", "position", b"position", "time", b"time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["earliest", b"earliest", "last", b"last", "latest", b"latest", "offset", b"offset", "position", b"position", "time", b"time"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["position", b"position"]) -> typing.Literal["offset", "time", "earliest", "latest", "last"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["earliest", b"earliest", "last", b"last", "latest", b"latest", "offset", b"offset", "position", b"position", "time", b"time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["earliest", b"earliest", "last", b"last", "latest", b"latest", "offset", b"offset", "position", b"position", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_position: _TypeAlias = _typing.Literal["offset", "time", "earliest", "latest", "last"]  # noqa: Y015
+    _WhichOneofArgType_position: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_position) -> _WhichOneofReturnType_position | None: ...
 
-global___Position = Position
+Global___Position: _TypeAlias = Position  # noqa: Y015
 
-@typing.final
-class ReadResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReadResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Started(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class Started(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        @typing.final
-        class NextOffsetsEntry(google.protobuf.message.Message):
-            DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        @_typing.final
+        class NextOffsetsEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
 
-            KEY_FIELD_NUMBER: builtins.int
-            VALUE_FIELD_NUMBER: builtins.int
-            key: builtins.int
-            value: builtins.int
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.int
+            value: _builtins.int
             def __init__(
                 self,
                 *,
-                key: builtins.int = ...,
-                value: builtins.int = ...,
+                key: _builtins.int = ...,
+                value: _builtins.int = ...,
             ) -> None: ...
-            def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-        NEXT_OFFSETS_FIELD_NUMBER: builtins.int
-        @property
-        def next_offsets(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.int]: ...
+        NEXT_OFFSETS_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def next_offsets(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]: ...
         def __init__(
             self,
             *,
-            next_offsets: collections.abc.Mapping[builtins.int, builtins.int] | None = ...,
+            next_offsets: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["next_offsets", b"next_offsets"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["next_offsets", b"next_offsets"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class Messages(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class Messages(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        MESSAGES_FIELD_NUMBER: builtins.int
-        @property
-        def messages(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[quorate.v1.message_pb2.ReceivedMessage]: ...
+        MESSAGES_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def messages(self) -> _containers.RepeatedCompositeFieldContainer[_message_pb2.ReceivedMessage]: ...
         def __init__(
             self,
             *,
-            messages: collections.abc.Iterable[quorate.v1.message_pb2.ReceivedMessage] | None = ...,
+            messages: _abc.Iterable[_message_pb2.ReceivedMessage] | None = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["messages", b"messages"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class Batch(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class Batch(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        TOPIC_ID_FIELD_NUMBER: builtins.int
-        PARTITION_FIELD_NUMBER: builtins.int
-        BASE_OFFSET_FIELD_NUMBER: builtins.int
-        BATCH_FIELD_NUMBER: builtins.int
-        PUBLISHERS_FIELD_NUMBER: builtins.int
-        topic_id: builtins.int
-        partition: builtins.int
-        base_offset: builtins.int
-        batch: builtins.bytes
-        publishers: builtins.bytes
+        TOPIC_ID_FIELD_NUMBER: _builtins.int
+        PARTITION_FIELD_NUMBER: _builtins.int
+        BASE_OFFSET_FIELD_NUMBER: _builtins.int
+        BATCH_FIELD_NUMBER: _builtins.int
+        PUBLISHERS_FIELD_NUMBER: _builtins.int
+        topic_id: _builtins.int
+        partition: _builtins.int
+        base_offset: _builtins.int
+        batch: _builtins.bytes
+        publishers: _builtins.bytes
         def __init__(
             self,
             *,
-            topic_id: builtins.int = ...,
-            partition: builtins.int = ...,
-            base_offset: builtins.int = ...,
-            batch: builtins.bytes = ...,
-            publishers: builtins.bytes = ...,
+            topic_id: _builtins.int = ...,
+            partition: _builtins.int = ...,
+            base_offset: _builtins.int = ...,
+            batch: _builtins.bytes = ...,
+            publishers: _builtins.bytes = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["base_offset", b"base_offset", "batch", b"batch", "partition", b"partition", "publishers", b"publishers", "topic_id", b"topic_id"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["base_offset", b"base_offset", "batch", b"batch", "partition", b"partition", "publishers", b"publishers", "topic_id", b"topic_id"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class Deleted(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class Deleted(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        PARTITION_FIELD_NUMBER: builtins.int
-        BASE_OFFSET_FIELD_NUMBER: builtins.int
-        END_OFFSET_FIELD_NUMBER: builtins.int
-        COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
-        ABORTED_FIELD_NUMBER: builtins.int
-        partition: builtins.int
-        base_offset: builtins.int
-        end_offset: builtins.int
-        compacted_offset: builtins.int
-        aborted: builtins.bool
+        PARTITION_FIELD_NUMBER: _builtins.int
+        BASE_OFFSET_FIELD_NUMBER: _builtins.int
+        END_OFFSET_FIELD_NUMBER: _builtins.int
+        COMPACTED_OFFSET_FIELD_NUMBER: _builtins.int
+        ABORTED_FIELD_NUMBER: _builtins.int
+        partition: _builtins.int
+        base_offset: _builtins.int
+        end_offset: _builtins.int
+        compacted_offset: _builtins.int
+        aborted: _builtins.bool
         def __init__(
             self,
             *,
-            partition: builtins.int = ...,
-            base_offset: builtins.int = ...,
-            end_offset: builtins.int = ...,
-            compacted_offset: builtins.int = ...,
-            aborted: builtins.bool = ...,
+            partition: _builtins.int = ...,
+            base_offset: _builtins.int = ...,
+            end_offset: _builtins.int = ...,
+            compacted_offset: _builtins.int = ...,
+            aborted: _builtins.bool = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["aborted", b"aborted", "base_offset", b"base_offset", "compacted_offset", b"compacted_offset", "end_offset", b"end_offset", "partition", b"partition"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["aborted", b"aborted", "base_offset", b"base_offset", "compacted_offset", b"compacted_offset", "end_offset", b"end_offset", "partition", b"partition"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class LookedThrough(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class LookedThrough(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        PARTITION_FIELD_NUMBER: builtins.int
-        NEXT_OFFSET_FIELD_NUMBER: builtins.int
-        partition: builtins.int
-        next_offset: builtins.int
+        PARTITION_FIELD_NUMBER: _builtins.int
+        NEXT_OFFSET_FIELD_NUMBER: _builtins.int
+        partition: _builtins.int
+        next_offset: _builtins.int
         def __init__(
             self,
             *,
-            partition: builtins.int = ...,
-            next_offset: builtins.int = ...,
+            partition: _builtins.int = ...,
+            next_offset: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["next_offset", b"next_offset", "partition", b"partition"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["next_offset", b"next_offset", "partition", b"partition"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class EndOfPartition(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class EndOfPartition(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        PARTITION_FIELD_NUMBER: builtins.int
-        END_OFFSET_FIELD_NUMBER: builtins.int
-        partition: builtins.int
-        end_offset: builtins.int
+        PARTITION_FIELD_NUMBER: _builtins.int
+        END_OFFSET_FIELD_NUMBER: _builtins.int
+        partition: _builtins.int
+        end_offset: _builtins.int
         def __init__(
             self,
             *,
-            partition: builtins.int = ...,
-            end_offset: builtins.int = ...,
+            partition: _builtins.int = ...,
+            end_offset: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["end_offset", b"end_offset", "partition", b"partition"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "partition", b"partition"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    MESSAGES_FIELD_NUMBER: builtins.int
-    BATCH_FIELD_NUMBER: builtins.int
-    END_FIELD_NUMBER: builtins.int
-    DELETED_FIELD_NUMBER: builtins.int
-    LOOKED_THROUGH_FIELD_NUMBER: builtins.int
-    STARTED_FIELD_NUMBER: builtins.int
-    @property
-    def messages(self) -> global___ReadResponse.Messages: ...
-    @property
-    def batch(self) -> global___ReadResponse.Batch: ...
-    @property
-    def end(self) -> global___ReadResponse.EndOfPartition: ...
-    @property
-    def deleted(self) -> global___ReadResponse.Deleted: ...
-    @property
-    def looked_through(self) -> global___ReadResponse.LookedThrough: ...
-    @property
-    def started(self) -> global___ReadResponse.Started: ...
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    LOOKED_THROUGH_FIELD_NUMBER: _builtins.int
+    STARTED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def messages(self) -> Global___ReadResponse.Messages: ...
+    @_builtins.property
+    def batch(self) -> Global___ReadResponse.Batch: ...
+    @_builtins.property
+    def end(self) -> Global___ReadResponse.EndOfPartition: ...
+    @_builtins.property
+    def deleted(self) -> Global___ReadResponse.Deleted: ...
+    @_builtins.property
+    def looked_through(self) -> Global___ReadResponse.LookedThrough: ...
+    @_builtins.property
+    def started(self) -> Global___ReadResponse.Started: ...
     def __init__(
         self,
         *,
-        messages: global___ReadResponse.Messages | None = ...,
-        batch: global___ReadResponse.Batch | None = ...,
-        end: global___ReadResponse.EndOfPartition | None = ...,
-        deleted: global___ReadResponse.Deleted | None = ...,
-        looked_through: global___ReadResponse.LookedThrough | None = ...,
-        started: global___ReadResponse.Started | None = ...,
+        messages: Global___ReadResponse.Messages | None = ...,
+        batch: Global___ReadResponse.Batch | None = ...,
+        end: Global___ReadResponse.EndOfPartition | None = ...,
+        deleted: Global___ReadResponse.Deleted | None = ...,
+        looked_through: Global___ReadResponse.LookedThrough | None = ...,
+        started: Global___ReadResponse.Started | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["batch", b"batch", "content", b"content", "deleted", b"deleted", "end", b"end", "looked_through", b"looked_through", "messages", b"messages", "started", b"started"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["batch", b"batch", "content", b"content", "deleted", b"deleted", "end", b"end", "looked_through", b"looked_through", "messages", b"messages", "started", b"started"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["content", b"content"]) -> typing.Literal["messages", "batch", "end", "deleted", "looked_through", "started"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "content", b"content", "deleted", b"deleted", "end", b"end", "looked_through", b"looked_through", "messages", b"messages", "started", b"started"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "content", b"content", "deleted", b"deleted", "end", b"end", "looked_through", b"looked_through", "messages", b"messages", "started", b"started"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_content: _TypeAlias = _typing.Literal["messages", "batch", "end", "deleted", "looked_through", "started"]  # noqa: Y015
+    _WhichOneofArgType_content: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_content) -> _WhichOneofReturnType_content | None: ...
 
-global___ReadResponse = ReadResponse
+Global___ReadResponse: _TypeAlias = ReadResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from quorate.v1 import request_pb2 as quorate_dot_v1_dot_request__pb2
 
-GRPC_GENERATED_VERSION = '1.71.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in quorate/v1/request_pb2_grpc.py depends on'
+        + ' but the generated code in quorate/v1/request_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class RequestServiceStub(object):
+class RequestServiceStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -56,7 +56,7 @@ class RequestServiceStub(object):
                 _registered_method=True)
 
 
-class RequestServiceServicer(object):
+class RequestServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def SendRequest(self, request, context):
@@ -114,7 +114,7 @@ def add_RequestServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class RequestService(object):
+class RequestService:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -3,30 +3,30 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _SagaStatus:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _SagaStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SagaStatus.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _SagaStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SagaStatus.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     SAGA_STATUS_UNSPECIFIED: _SagaStatus.ValueType  # 0
     SAGA_STATUS_RUNNING: _SagaStatus.ValueType  # 1
     SAGA_STATUS_COMPENSATING: _SagaStatus.ValueType  # 2
@@ -40,637 +40,725 @@ SAGA_STATUS_RUNNING: SagaStatus.ValueType  # 1
 SAGA_STATUS_COMPENSATING: SagaStatus.ValueType  # 2
 SAGA_STATUS_COMPLETED: SagaStatus.ValueType  # 3
 SAGA_STATUS_COMPENSATED: SagaStatus.ValueType  # 4
-global___SagaStatus = SagaStatus
+Global___SagaStatus: _TypeAlias = SagaStatus  # noqa: Y015
 
-@typing.final
-class SagaStep(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SagaStep(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACTION_FIELD_NUMBER: builtins.int
-    COMPENSATION_FIELD_NUMBER: builtins.int
-    ATTEMPTS_FIELD_NUMBER: builtins.int
-    TIMEOUT_FIELD_NUMBER: builtins.int
-    action: builtins.str
-    compensation: builtins.str
-    attempts: builtins.int
-    @property
-    def timeout(self) -> google.protobuf.duration_pb2.Duration: ...
+    ACTION_FIELD_NUMBER: _builtins.int
+    COMPENSATION_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    action: _builtins.str
+    compensation: _builtins.str
+    attempts: _builtins.int
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        action: builtins.str = ...,
-        compensation: builtins.str = ...,
-        attempts: builtins.int = ...,
-        timeout: google.protobuf.duration_pb2.Duration | None = ...,
+        action: _builtins.str = ...,
+        compensation: _builtins.str = ...,
+        attempts: _builtins.int = ...,
+        timeout: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["timeout", b"timeout"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["action", b"action", "attempts", b"attempts", "compensation", b"compensation", "timeout", b"timeout"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "attempts", b"attempts", "compensation", b"compensation", "timeout", b"timeout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SagaStep = SagaStep
+Global___SagaStep: _TypeAlias = SagaStep  # noqa: Y015
 
-@typing.final
-class Saga(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Saga(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class ResultsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class ResultsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class FailuresEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class FailuresEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class OtherFieldsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class OtherFieldsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    ID_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    STEPS_FIELD_NUMBER: builtins.int
-    INPUT_FIELD_NUMBER: builtins.int
-    RESULTS_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    POSITION_FIELD_NUMBER: builtins.int
-    NEXT_FIELD_NUMBER: builtins.int
-    STUCK_FIELD_NUMBER: builtins.int
-    CLAIMED_FIELD_NUMBER: builtins.int
-    TURN_FIELD_NUMBER: builtins.int
-    FAILED_ATTEMPTS_FIELD_NUMBER: builtins.int
-    LAST_ERROR_FIELD_NUMBER: builtins.int
-    FAILURE_FIELD_NUMBER: builtins.int
-    FAILURES_FIELD_NUMBER: builtins.int
-    COMPENSATIONS_FIELD_NUMBER: builtins.int
-    INTERVENTIONS_FIELD_NUMBER: builtins.int
-    START_TIME_FIELD_NUMBER: builtins.int
-    DEADLINE_TIME_FIELD_NUMBER: builtins.int
-    CHANGE_TIME_FIELD_NUMBER: builtins.int
-    OTHER_FIELDS_FIELD_NUMBER: builtins.int
-    id: builtins.str
-    name: builtins.str
-    input: builtins.str
-    status: global___SagaStatus.ValueType
-    position: builtins.int
-    next: builtins.str
-    stuck: builtins.bool
-    claimed: builtins.bool
-    turn: builtins.int
-    failed_attempts: builtins.int
-    last_error: builtins.str
-    compensations: builtins.int
-    @property
-    def steps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SagaStep]: ...
-    @property
-    def results(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
-    @property
-    def failure(self) -> global___SagaFailure: ...
-    @property
-    def failures(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
-    @property
-    def interventions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SagaIntervention]: ...
-    @property
-    def start_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    @property
-    def deadline_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    @property
-    def change_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    @property
-    def other_fields(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    INPUT_FIELD_NUMBER: _builtins.int
+    RESULTS_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    NEXT_FIELD_NUMBER: _builtins.int
+    STUCK_FIELD_NUMBER: _builtins.int
+    CLAIMED_FIELD_NUMBER: _builtins.int
+    TURN_FIELD_NUMBER: _builtins.int
+    FAILED_ATTEMPTS_FIELD_NUMBER: _builtins.int
+    LAST_ERROR_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    COMPENSATIONS_FIELD_NUMBER: _builtins.int
+    INTERVENTIONS_FIELD_NUMBER: _builtins.int
+    START_TIME_FIELD_NUMBER: _builtins.int
+    DEADLINE_TIME_FIELD_NUMBER: _builtins.int
+    CHANGE_TIME_FIELD_NUMBER: _builtins.int
+    OTHER_FIELDS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    name: _builtins.str
+    input: _builtins.str
+    status: Global___SagaStatus.ValueType
+    position: _builtins.int
+    next: _builtins.str
+    stuck: _builtins.bool
+    claimed: _builtins.bool
+    turn: _builtins.int
+    failed_attempts: _builtins.int
+    last_error: _builtins.str
+    compensations: _builtins.int
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___SagaStep]: ...
+    @_builtins.property
+    def results(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def failure(self) -> Global___SagaFailure: ...
+    @_builtins.property
+    def failures(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    @_builtins.property
+    def interventions(self) -> _containers.RepeatedCompositeFieldContainer[Global___SagaIntervention]: ...
+    @_builtins.property
+    def start_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def deadline_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def change_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def other_fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
-        name: builtins.str = ...,
-        steps: collections.abc.Iterable[global___SagaStep] | None = ...,
-        input: builtins.str = ...,
-        results: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        status: global___SagaStatus.ValueType = ...,
-        position: builtins.int = ...,
-        next: builtins.str = ...,
-        stuck: builtins.bool = ...,
-        claimed: builtins.bool = ...,
-        turn: builtins.int = ...,
-        failed_attempts: builtins.int = ...,
-        last_error: builtins.str = ...,
-        failure: global___SagaFailure | None = ...,
-        failures: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        compensations: builtins.int = ...,
-        interventions: collections.abc.Iterable[global___SagaIntervention] | None = ...,
-        start_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        deadline_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        change_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        other_fields: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        steps: _abc.Iterable[Global___SagaStep] | None = ...,
+        input: _builtins.str = ...,
+        results: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        status: Global___SagaStatus.ValueType = ...,
+        position: _builtins.int = ...,
+        next: _builtins.str = ...,
+        stuck: _builtins.bool = ...,
+        claimed: _builtins.bool = ...,
+        turn: _builtins.int = ...,
+        failed_attempts: _builtins.int = ...,
+        last_error: _builtins.str = ...,
+        failure: Global___SagaFailure | None = ...,
+        failures: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        compensations: _builtins.int = ...,
+        interventions: _abc.Iterable[Global___SagaIntervention] | None = ...,
+        start_time: _timestamp_pb2.Timestamp | None = ...,
+        deadline_time: _timestamp_pb2.Timestamp | None = ...,
+        change_time: _timestamp_pb2.Timestamp | None = ...,
+        other_fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["change_time", b"change_time", "deadline_time", b"deadline_time", "failure", b"failure", "start_time", b"start_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["change_time", b"change_time", "claimed", b"claimed", "compensations", b"compensations", "deadline_time", b"deadline_time", "failed_attempts", b"failed_attempts", "failure", b"failure", "failures", b"failures", "id", b"id", "input", b"input", "interventions", b"interventions", "last_error", b"last_error", "name", b"name", "next", b"next", "other_fields", b"other_fields", "position", b"position", "results", b"results", "start_time", b"start_time", "status", b"status", "steps", b"steps", "stuck", b"stuck", "turn", b"turn"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change_time", b"change_time", "deadline_time", b"deadline_time", "failure", b"failure", "start_time", b"start_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_time", b"change_time", "claimed", b"claimed", "compensations", b"compensations", "deadline_time", b"deadline_time", "failed_attempts", b"failed_attempts", "failure", b"failure", "failures", b"failures", "id", b"id", "input", b"input", "interventions", b"interventions", "last_error", b"last_error", "name", b"name", "next", b"next", "other_fields", b"other_fields", "position", b"position", "results", b"results", "start_time", b"start_time", "status", b"status", "steps", b"steps", "stuck", b"stuck", "turn", b"turn"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Saga = Saga
+Global___Saga: _TypeAlias = Saga  # noqa: Y015
 
-@typing.final
-class SagaFailure(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SagaFailure(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACTION_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    action: builtins.str
-    error: builtins.str
+    ACTION_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    action: _builtins.str
+    error: _builtins.str
     def __init__(
         self,
         *,
-        action: builtins.str = ...,
-        error: builtins.str = ...,
+        action: _builtins.str = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["action", b"action", "error", b"error"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "error", b"error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SagaFailure = SagaFailure
+Global___SagaFailure: _TypeAlias = SagaFailure  # noqa: Y015
 
-@typing.final
-class SagaIntervention(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SagaIntervention(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STEP_FIELD_NUMBER: builtins.int
-    SKIPPED_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    TIME_FIELD_NUMBER: builtins.int
-    step: builtins.str
-    skipped: builtins.bool
-    reason: builtins.str
-    @property
-    def time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    STEP_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    step: _builtins.str
+    skipped: _builtins.bool
+    reason: _builtins.str
+    @_builtins.property
+    def time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        step: builtins.str = ...,
-        skipped: builtins.bool = ...,
-        reason: builtins.str = ...,
-        time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        step: _builtins.str = ...,
+        skipped: _builtins.bool = ...,
+        reason: _builtins.str = ...,
+        time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["time", b"time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["reason", b"reason", "skipped", b"skipped", "step", b"step", "time", b"time"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "skipped", b"skipped", "step", b"step", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SagaIntervention = SagaIntervention
+Global___SagaIntervention: _TypeAlias = SagaIntervention  # noqa: Y015
 
-@typing.final
-class StartSagaRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class StartSagaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BUS_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    STEPS_FIELD_NUMBER: builtins.int
-    INPUT_FIELD_NUMBER: builtins.int
-    DEADLINE_FIELD_NUMBER: builtins.int
-    TRACEPARENT_FIELD_NUMBER: builtins.int
-    TRACESTATE_FIELD_NUMBER: builtins.int
-    bus: builtins.str
-    id: builtins.str
-    name: builtins.str
-    input: builtins.str
-    traceparent: builtins.str
-    tracestate: builtins.str
-    @property
-    def steps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SagaStep]: ...
-    @property
-    def deadline(self) -> google.protobuf.duration_pb2.Duration: ...
+    BUS_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    INPUT_FIELD_NUMBER: _builtins.int
+    DEADLINE_FIELD_NUMBER: _builtins.int
+    TRACEPARENT_FIELD_NUMBER: _builtins.int
+    TRACESTATE_FIELD_NUMBER: _builtins.int
+    bus: _builtins.str
+    id: _builtins.str
+    name: _builtins.str
+    input: _builtins.str
+    traceparent: _builtins.str
+    tracestate: _builtins.str
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___SagaStep]: ...
+    @_builtins.property
+    def deadline(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        bus: builtins.str = ...,
-        id: builtins.str = ...,
-        name: builtins.str = ...,
-        steps: collections.abc.Iterable[global___SagaStep] | None = ...,
-        input: builtins.str = ...,
-        deadline: google.protobuf.duration_pb2.Duration | None = ...,
-        traceparent: builtins.str = ...,
-        tracestate: builtins.str = ...,
+        bus: _builtins.str = ...,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        steps: _abc.Iterable[Global___SagaStep] | None = ...,
+        input: _builtins.str = ...,
+        deadline: _duration_pb2.Duration | None = ...,
+        traceparent: _builtins.str = ...,
+        tracestate: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["deadline", b"deadline"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bus", b"bus", "deadline", b"deadline", "id", b"id", "input", b"input", "name", b"name", "steps", b"steps", "traceparent", b"traceparent", "tracestate", b"tracestate"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bus", b"bus", "deadline", b"deadline", "id", b"id", "input", b"input", "name", b"name", "steps", b"steps", "traceparent", b"traceparent", "tracestate", b"tracestate"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___StartSagaRequest = StartSagaRequest
+Global___StartSagaRequest: _TypeAlias = StartSagaRequest  # noqa: Y015
 
-@typing.final
-class StartSagaResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class StartSagaResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CREATED_FIELD_NUMBER: builtins.int
-    created: builtins.bool
+    CREATED_FIELD_NUMBER: _builtins.int
+    created: _builtins.bool
     def __init__(
         self,
         *,
-        created: builtins.bool = ...,
+        created: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["created", b"created"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___StartSagaResponse = StartSagaResponse
+Global___StartSagaResponse: _TypeAlias = StartSagaResponse  # noqa: Y015
 
-@typing.final
-class PollSagaStepsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PollSagaStepsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BUS_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    MAX_TOKENS_FIELD_NUMBER: builtins.int
-    WAIT_FIELD_NUMBER: builtins.int
-    CONSUMER_NAME_FIELD_NUMBER: builtins.int
-    bus: builtins.str
-    step: builtins.str
-    max_tokens: builtins.int
-    consumer_name: builtins.str
-    @property
-    def wait(self) -> google.protobuf.duration_pb2.Duration: ...
+    BUS_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    MAX_TOKENS_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
+    CONSUMER_NAME_FIELD_NUMBER: _builtins.int
+    bus: _builtins.str
+    step: _builtins.str
+    max_tokens: _builtins.int
+    consumer_name: _builtins.str
+    @_builtins.property
+    def wait(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        bus: builtins.str = ...,
-        step: builtins.str = ...,
-        max_tokens: builtins.int = ...,
-        wait: google.protobuf.duration_pb2.Duration | None = ...,
-        consumer_name: builtins.str = ...,
+        bus: _builtins.str = ...,
+        step: _builtins.str = ...,
+        max_tokens: _builtins.int = ...,
+        wait: _duration_pb2.Duration | None = ...,
+        consumer_name: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["wait", b"wait"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bus", b"bus", "consumer_name", b"consumer_name", "max_tokens", b"max_tokens", "step", b"step", "wait", b"wait"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["wait", b"wait"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bus", b"bus", "consumer_name", b"consumer_name", "max_tokens", b"max_tokens", "step", b"step", "wait", b"wait"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PollSagaStepsRequest = PollSagaStepsRequest
+Global___PollSagaStepsRequest: _TypeAlias = PollSagaStepsRequest  # noqa: Y015
 
-@typing.final
-class PollSagaStepsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PollSagaStepsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOKENS_FIELD_NUMBER: builtins.int
-    @property
-    def tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    TOKENS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        tokens: collections.abc.Iterable[builtins.str] | None = ...,
+        tokens: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["tokens", b"tokens"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tokens", b"tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PollSagaStepsResponse = PollSagaStepsResponse
+Global___PollSagaStepsResponse: _TypeAlias = PollSagaStepsResponse  # noqa: Y015
 
-@typing.final
-class TakeSagaStepRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TakeSagaStepRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BUS_FIELD_NUMBER: builtins.int
-    TOKEN_FIELD_NUMBER: builtins.int
-    bus: builtins.str
-    token: builtins.str
+    BUS_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    bus: _builtins.str
+    token: _builtins.str
     def __init__(
         self,
         *,
-        bus: builtins.str = ...,
-        token: builtins.str = ...,
+        bus: _builtins.str = ...,
+        token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bus", b"bus", "token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bus", b"bus", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TakeSagaStepRequest = TakeSagaStepRequest
+Global___TakeSagaStepRequest: _TypeAlias = TakeSagaStepRequest  # noqa: Y015
 
-@typing.final
-class TakeSagaStepResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TakeSagaStepResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ATTEMPT_FIELD_NUMBER: builtins.int
-    @property
-    def attempt(self) -> global___SagaAttempt: ...
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def attempt(self) -> Global___SagaAttempt: ...
     def __init__(
         self,
         *,
-        attempt: global___SagaAttempt | None = ...,
+        attempt: Global___SagaAttempt | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["attempt", b"attempt"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["attempt", b"attempt"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TakeSagaStepResponse = TakeSagaStepResponse
+Global___TakeSagaStepResponse: _TypeAlias = TakeSagaStepResponse  # noqa: Y015
 
-@typing.final
-class SagaAttempt(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SagaAttempt(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class ResultsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class ResultsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    SAGA_ID_FIELD_NUMBER: builtins.int
-    SAGA_NAME_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    ATTEMPT_FIELD_NUMBER: builtins.int
-    INPUT_FIELD_NUMBER: builtins.int
-    RESULTS_FIELD_NUMBER: builtins.int
-    TIMEOUT_FIELD_NUMBER: builtins.int
-    LEASE_FIELD_NUMBER: builtins.int
-    TRACEPARENT_FIELD_NUMBER: builtins.int
-    TRACESTATE_FIELD_NUMBER: builtins.int
-    saga_id: builtins.str
-    saga_name: builtins.str
-    key: builtins.str
-    attempt: builtins.int
-    input: builtins.str
-    traceparent: builtins.str
-    tracestate: builtins.str
-    @property
-    def results(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
-    @property
-    def timeout(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def lease(self) -> google.protobuf.duration_pb2.Duration: ...
+    SAGA_ID_FIELD_NUMBER: _builtins.int
+    SAGA_NAME_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    INPUT_FIELD_NUMBER: _builtins.int
+    RESULTS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    TRACEPARENT_FIELD_NUMBER: _builtins.int
+    TRACESTATE_FIELD_NUMBER: _builtins.int
+    saga_id: _builtins.str
+    saga_name: _builtins.str
+    key: _builtins.str
+    attempt: _builtins.int
+    input: _builtins.str
+    traceparent: _builtins.str
+    tracestate: _builtins.str
+    @_builtins.property
+    def results(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def lease(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        saga_id: builtins.str = ...,
-        saga_name: builtins.str = ...,
-        key: builtins.str = ...,
-        attempt: builtins.int = ...,
-        input: builtins.str = ...,
-        results: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        timeout: google.protobuf.duration_pb2.Duration | None = ...,
-        lease: google.protobuf.duration_pb2.Duration | None = ...,
-        traceparent: builtins.str = ...,
-        tracestate: builtins.str = ...,
+        saga_id: _builtins.str = ...,
+        saga_name: _builtins.str = ...,
+        key: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+        input: _builtins.str = ...,
+        results: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        timeout: _duration_pb2.Duration | None = ...,
+        lease: _duration_pb2.Duration | None = ...,
+        traceparent: _builtins.str = ...,
+        tracestate: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["lease", b"lease", "timeout", b"timeout"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["attempt", b"attempt", "input", b"input", "key", b"key", "lease", b"lease", "results", b"results", "saga_id", b"saga_id", "saga_name", b"saga_name", "timeout", b"timeout", "traceparent", b"traceparent", "tracestate", b"tracestate"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "input", b"input", "key", b"key", "lease", b"lease", "results", b"results", "saga_id", b"saga_id", "saga_name", b"saga_name", "timeout", b"timeout", "traceparent", b"traceparent", "tracestate", b"tracestate"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SagaAttempt = SagaAttempt
+Global___SagaAttempt: _TypeAlias = SagaAttempt  # noqa: Y015
 
-@typing.final
-class ReportSagaStepRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReportSagaStepRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BUS_FIELD_NUMBER: builtins.int
-    TOKEN_FIELD_NUMBER: builtins.int
-    RESULT_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    UNTOUCHED_FIELD_NUMBER: builtins.int
-    PERMANENT_FIELD_NUMBER: builtins.int
-    bus: builtins.str
-    token: builtins.str
-    result: builtins.str
-    error: builtins.str
-    untouched: builtins.bool
-    permanent: builtins.bool
+    BUS_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    UNTOUCHED_FIELD_NUMBER: _builtins.int
+    PERMANENT_FIELD_NUMBER: _builtins.int
+    bus: _builtins.str
+    token: _builtins.str
+    result: _builtins.str
+    error: _builtins.str
+    untouched: _builtins.bool
+    permanent: _builtins.bool
     def __init__(
         self,
         *,
-        bus: builtins.str = ...,
-        token: builtins.str = ...,
-        result: builtins.str = ...,
-        error: builtins.str = ...,
-        untouched: builtins.bool = ...,
-        permanent: builtins.bool = ...,
+        bus: _builtins.str = ...,
+        token: _builtins.str = ...,
+        result: _builtins.str = ...,
+        error: _builtins.str = ...,
+        untouched: _builtins.bool = ...,
+        permanent: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["error", b"error", "outcome", b"outcome", "result", b"result", "untouched", b"untouched"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bus", b"bus", "error", b"error", "outcome", b"outcome", "permanent", b"permanent", "result", b"result", "token", b"token", "untouched", b"untouched"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["outcome", b"outcome"]) -> typing.Literal["result", "error", "untouched"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "outcome", b"outcome", "result", b"result", "untouched", b"untouched"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bus", b"bus", "error", b"error", "outcome", b"outcome", "permanent", b"permanent", "result", b"result", "token", b"token", "untouched", b"untouched"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["result", "error", "untouched"]  # noqa: Y015
+    _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
 
-global___ReportSagaStepRequest = ReportSagaStepRequest
+Global___ReportSagaStepRequest: _TypeAlias = ReportSagaStepRequest  # noqa: Y015
 
-@typing.final
-class ReportSagaStepResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReportSagaStepResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCEPTED_FIELD_NUMBER: builtins.int
-    accepted: builtins.bool
+    ACCEPTED_FIELD_NUMBER: _builtins.int
+    accepted: _builtins.bool
     def __init__(
         self,
         *,
-        accepted: builtins.bool = ...,
+        accepted: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted", b"accepted"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReportSagaStepResponse = ReportSagaStepResponse
+Global___ReportSagaStepResponse: _TypeAlias = ReportSagaStepResponse  # noqa: Y015
 
-@typing.final
-class GetSagaRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetSagaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BUS_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    WAIT_FIELD_NUMBER: builtins.int
-    bus: builtins.str
-    id: builtins.str
-    @property
-    def wait(self) -> google.protobuf.duration_pb2.Duration: ...
+    BUS_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
+    bus: _builtins.str
+    id: _builtins.str
+    @_builtins.property
+    def wait(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        bus: builtins.str = ...,
-        id: builtins.str = ...,
-        wait: google.protobuf.duration_pb2.Duration | None = ...,
+        bus: _builtins.str = ...,
+        id: _builtins.str = ...,
+        wait: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["wait", b"wait"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bus", b"bus", "id", b"id", "wait", b"wait"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["wait", b"wait"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bus", b"bus", "id", b"id", "wait", b"wait"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetSagaRequest = GetSagaRequest
+Global___GetSagaRequest: _TypeAlias = GetSagaRequest  # noqa: Y015
 
-@typing.final
-class GetSagaResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetSagaResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SAGA_FIELD_NUMBER: builtins.int
-    @property
-    def saga(self) -> global___Saga: ...
+    SAGA_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def saga(self) -> Global___Saga: ...
     def __init__(
         self,
         *,
-        saga: global___Saga | None = ...,
+        saga: Global___Saga | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["saga", b"saga"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["saga", b"saga"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetSagaResponse = GetSagaResponse
+Global___GetSagaResponse: _TypeAlias = GetSagaResponse  # noqa: Y015
 
-@typing.final
-class ListSagasRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListSagasRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BUS_FIELD_NUMBER: builtins.int
-    CHANGED_SINCE_FIELD_NUMBER: builtins.int
-    UNFINISHED_FIELD_NUMBER: builtins.int
-    STUCK_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    bus: builtins.str
-    unfinished: builtins.bool
-    stuck: builtins.bool
-    page_size: builtins.int
-    page_token: builtins.str
-    @property
-    def changed_since(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    BUS_FIELD_NUMBER: _builtins.int
+    CHANGED_SINCE_FIELD_NUMBER: _builtins.int
+    UNFINISHED_FIELD_NUMBER: _builtins.int
+    STUCK_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    bus: _builtins.str
+    unfinished: _builtins.bool
+    stuck: _builtins.bool
+    page_size: _builtins.int
+    page_token: _builtins.str
+    @_builtins.property
+    def changed_since(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        bus: builtins.str = ...,
-        changed_since: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        unfinished: builtins.bool = ...,
-        stuck: builtins.bool = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
+        bus: _builtins.str = ...,
+        changed_since: _timestamp_pb2.Timestamp | None = ...,
+        unfinished: _builtins.bool = ...,
+        stuck: _builtins.bool = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["changed_since", b"changed_since"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bus", b"bus", "changed_since", b"changed_since", "page_size", b"page_size", "page_token", b"page_token", "stuck", b"stuck", "unfinished", b"unfinished"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["changed_since", b"changed_since"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bus", b"bus", "changed_since", b"changed_since", "page_size", b"page_size", "page_token", b"page_token", "stuck", b"stuck", "unfinished", b"unfinished"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListSagasRequest = ListSagasRequest
+Global___ListSagasRequest: _TypeAlias = ListSagasRequest  # noqa: Y015
 
-@typing.final
-class ListSagasResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListSagasResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SAGAS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    WARNINGS_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
-    @property
-    def sagas(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Saga]: ...
-    @property
-    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    SAGAS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    @_builtins.property
+    def sagas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Saga]: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        sagas: collections.abc.Iterable[global___Saga] | None = ...,
-        next_page_token: builtins.str = ...,
-        warnings: collections.abc.Iterable[builtins.str] | None = ...,
+        sagas: _abc.Iterable[Global___Saga] | None = ...,
+        next_page_token: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "sagas", b"sagas", "warnings", b"warnings"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "sagas", b"sagas", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListSagasResponse = ListSagasResponse
+Global___ListSagasResponse: _TypeAlias = ListSagasResponse  # noqa: Y015
 
-@typing.final
-class RetrySagaRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RetrySagaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BUS_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    POSITION_FIELD_NUMBER: builtins.int
-    bus: builtins.str
-    id: builtins.str
-    reason: builtins.str
-    step: builtins.str
-    position: builtins.int
+    BUS_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    bus: _builtins.str
+    id: _builtins.str
+    reason: _builtins.str
+    step: _builtins.str
+    position: _builtins.int
     def __init__(
         self,
         *,
-        bus: builtins.str = ...,
-        id: builtins.str = ...,
-        reason: builtins.str = ...,
-        step: builtins.str = ...,
-        position: builtins.int | None = ...,
+        bus: _builtins.str = ...,
+        id: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        step: _builtins.str = ...,
+        position: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_position", b"_position", "position", b"position"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_position", b"_position", "bus", b"bus", "id", b"id", "position", b"position", "reason", b"reason", "step", b"step"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_position", b"_position"]) -> typing.Literal["position"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "bus", b"bus", "id", b"id", "position", b"position", "reason", b"reason", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__position: _TypeAlias = _typing.Literal["position"]  # noqa: Y015
+    _WhichOneofArgType__position: _TypeAlias = _typing.Literal["_position", b"_position"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__position) -> _WhichOneofReturnType__position | None: ...
 
-global___RetrySagaRequest = RetrySagaRequest
+Global___RetrySagaRequest: _TypeAlias = RetrySagaRequest  # noqa: Y015
 
-@typing.final
-class RetrySagaResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RetrySagaResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SAGA_FIELD_NUMBER: builtins.int
-    @property
-    def saga(self) -> global___Saga: ...
+    SAGA_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def saga(self) -> Global___Saga: ...
     def __init__(
         self,
         *,
-        saga: global___Saga | None = ...,
+        saga: Global___Saga | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["saga", b"saga"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["saga", b"saga"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RetrySagaResponse = RetrySagaResponse
+Global___RetrySagaResponse: _TypeAlias = RetrySagaResponse  # noqa: Y015
 
-@typing.final
-class SkipSagaStepRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SkipSagaStepRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BUS_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    POSITION_FIELD_NUMBER: builtins.int
-    bus: builtins.str
-    id: builtins.str
-    reason: builtins.str
-    step: builtins.str
-    position: builtins.int
+    BUS_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    bus: _builtins.str
+    id: _builtins.str
+    reason: _builtins.str
+    step: _builtins.str
+    position: _builtins.int
     def __init__(
         self,
         *,
-        bus: builtins.str = ...,
-        id: builtins.str = ...,
-        reason: builtins.str = ...,
-        step: builtins.str = ...,
-        position: builtins.int | None = ...,
+        bus: _builtins.str = ...,
+        id: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        step: _builtins.str = ...,
+        position: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_position", b"_position", "position", b"position"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_position", b"_position", "bus", b"bus", "id", b"id", "position", b"position", "reason", b"reason", "step", b"step"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_position", b"_position"]) -> typing.Literal["position"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_position", b"_position", "bus", b"bus", "id", b"id", "position", b"position", "reason", b"reason", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__position: _TypeAlias = _typing.Literal["position"]  # noqa: Y015
+    _WhichOneofArgType__position: _TypeAlias = _typing.Literal["_position", b"_position"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__position) -> _WhichOneofReturnType__position | None: ...
 
-global___SkipSagaStepRequest = SkipSagaStepRequest
+Global___SkipSagaStepRequest: _TypeAlias = SkipSagaStepRequest  # noqa: Y015
 
-@typing.final
-class SkipSagaStepResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SkipSagaStepResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SAGA_FIELD_NUMBER: builtins.int
-    @property
-    def saga(self) -> global___Saga: ...
+    SAGA_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def saga(self) -> Global___Saga: ...
     def __init__(
         self,
         *,
-        saga: global___Saga | None = ...,
+        saga: Global___Saga | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["saga", b"saga"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["saga", b"saga"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["saga", b"saga"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SkipSagaStepResponse = SkipSagaStepResponse
+Global___SkipSagaStepResponse: _TypeAlias = SkipSagaStepResponse  # noqa: Y015

@@ -3,31 +3,31 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import quorate.v1.message_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quorate.v1 import message_pb2 as _message_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _MissedPolicy:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _MissedPolicyEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_MissedPolicy.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _MissedPolicyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MissedPolicy.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     MISSED_POLICY_UNSPECIFIED: _MissedPolicy.ValueType  # 0
     MISSED_POLICY_LATEST: _MissedPolicy.ValueType  # 1
     MISSED_POLICY_SKIP: _MissedPolicy.ValueType  # 2
@@ -39,344 +39,402 @@ MISSED_POLICY_UNSPECIFIED: MissedPolicy.ValueType  # 0
 MISSED_POLICY_LATEST: MissedPolicy.ValueType  # 1
 MISSED_POLICY_SKIP: MissedPolicy.ValueType  # 2
 MISSED_POLICY_ALL: MissedPolicy.ValueType  # 3
-global___MissedPolicy = MissedPolicy
+Global___MissedPolicy: _TypeAlias = MissedPolicy  # noqa: Y015
 
-@typing.final
-class Schedule(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Schedule(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    TOPIC_FIELD_NUMBER: builtins.int
-    CRON_FIELD_NUMBER: builtins.int
-    TIME_ZONE_FIELD_NUMBER: builtins.int
-    INTERVAL_FIELD_NUMBER: builtins.int
-    START_TIME_FIELD_NUMBER: builtins.int
-    MESSAGE_FIELD_NUMBER: builtins.int
-    MISSED_FIELD_NUMBER: builtins.int
-    MISSED_LIMIT_FIELD_NUMBER: builtins.int
-    PAUSED_FIELD_NUMBER: builtins.int
-    OWNER_FIELD_NUMBER: builtins.int
-    CREATE_TIME_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    NEXT_TIMES_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    WARNINGS_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    topic: builtins.str
-    cron: builtins.str
-    time_zone: builtins.str
-    missed: global___MissedPolicy.ValueType
-    missed_limit: builtins.int
-    paused: builtins.bool
-    owner: builtins.str
-    partition: builtins.int
-    @property
-    def interval(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def start_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    @property
-    def message(self) -> quorate.v1.message_pb2.Message: ...
-    @property
-    def create_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    @property
-    def next_times(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[google.protobuf.timestamp_pb2.Timestamp]: ...
-    @property
-    def status(self) -> global___ScheduleStatus: ...
-    @property
-    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    CRON_FIELD_NUMBER: _builtins.int
+    TIME_ZONE_FIELD_NUMBER: _builtins.int
+    INTERVAL_FIELD_NUMBER: _builtins.int
+    START_TIME_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    MISSED_FIELD_NUMBER: _builtins.int
+    MISSED_LIMIT_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    CREATE_TIME_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    NEXT_TIMES_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    topic: _builtins.str
+    cron: _builtins.str
+    time_zone: _builtins.str
+    missed: Global___MissedPolicy.ValueType
+    missed_limit: _builtins.int
+    paused: _builtins.bool
+    owner: _builtins.str
+    partition: _builtins.int
+    @_builtins.property
+    def interval(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def start_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def message(self) -> _message_pb2.Message: ...
+    @_builtins.property
+    def create_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def next_times(self) -> _containers.RepeatedCompositeFieldContainer[_timestamp_pb2.Timestamp]: ...
+    @_builtins.property
+    def status(self) -> Global___ScheduleStatus: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        topic: builtins.str = ...,
-        cron: builtins.str = ...,
-        time_zone: builtins.str = ...,
-        interval: google.protobuf.duration_pb2.Duration | None = ...,
-        start_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        message: quorate.v1.message_pb2.Message | None = ...,
-        missed: global___MissedPolicy.ValueType = ...,
-        missed_limit: builtins.int = ...,
-        paused: builtins.bool = ...,
-        owner: builtins.str = ...,
-        create_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        partition: builtins.int = ...,
-        next_times: collections.abc.Iterable[google.protobuf.timestamp_pb2.Timestamp] | None = ...,
-        status: global___ScheduleStatus | None = ...,
-        warnings: collections.abc.Iterable[builtins.str] | None = ...,
+        name: _builtins.str = ...,
+        topic: _builtins.str = ...,
+        cron: _builtins.str = ...,
+        time_zone: _builtins.str = ...,
+        interval: _duration_pb2.Duration | None = ...,
+        start_time: _timestamp_pb2.Timestamp | None = ...,
+        message: _message_pb2.Message | None = ...,
+        missed: Global___MissedPolicy.ValueType = ...,
+        missed_limit: _builtins.int = ...,
+        paused: _builtins.bool = ...,
+        owner: _builtins.str = ...,
+        create_time: _timestamp_pb2.Timestamp | None = ...,
+        partition: _builtins.int = ...,
+        next_times: _abc.Iterable[_timestamp_pb2.Timestamp] | None = ...,
+        status: Global___ScheduleStatus | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["create_time", b"create_time", "interval", b"interval", "message", b"message", "start_time", b"start_time", "status", b"status"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["create_time", b"create_time", "cron", b"cron", "interval", b"interval", "message", b"message", "missed", b"missed", "missed_limit", b"missed_limit", "name", b"name", "next_times", b"next_times", "owner", b"owner", "partition", b"partition", "paused", b"paused", "start_time", b"start_time", "status", b"status", "time_zone", b"time_zone", "topic", b"topic", "warnings", b"warnings"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "interval", b"interval", "message", b"message", "start_time", b"start_time", "status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "cron", b"cron", "interval", b"interval", "message", b"message", "missed", b"missed", "missed_limit", b"missed_limit", "name", b"name", "next_times", b"next_times", "owner", b"owner", "partition", b"partition", "paused", b"paused", "start_time", b"start_time", "status", b"status", "time_zone", b"time_zone", "topic", b"topic", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Schedule = Schedule
+Global___Schedule: _TypeAlias = Schedule  # noqa: Y015
 
-@typing.final
-class ScheduleStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ScheduleStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PUBLISHED_TOTAL_FIELD_NUMBER: builtins.int
-    MISSED_TOTAL_FIELD_NUMBER: builtins.int
-    LAST_PLANNED_TIME_FIELD_NUMBER: builtins.int
-    LAST_MESSAGE_ID_FIELD_NUMBER: builtins.int
-    PROBLEM_FIELD_NUMBER: builtins.int
-    DROPPED_TOTAL_FIELD_NUMBER: builtins.int
-    CLOCK_SKIPPED_TOTAL_FIELD_NUMBER: builtins.int
-    published_total: builtins.int
-    missed_total: builtins.int
-    last_message_id: builtins.str
-    problem: builtins.str
-    dropped_total: builtins.int
-    clock_skipped_total: builtins.int
-    @property
-    def last_planned_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    PUBLISHED_TOTAL_FIELD_NUMBER: _builtins.int
+    MISSED_TOTAL_FIELD_NUMBER: _builtins.int
+    LAST_PLANNED_TIME_FIELD_NUMBER: _builtins.int
+    LAST_MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    DROPPED_TOTAL_FIELD_NUMBER: _builtins.int
+    CLOCK_SKIPPED_TOTAL_FIELD_NUMBER: _builtins.int
+    published_total: _builtins.int
+    missed_total: _builtins.int
+    last_message_id: _builtins.str
+    problem: _builtins.str
+    dropped_total: _builtins.int
+    clock_skipped_total: _builtins.int
+    @_builtins.property
+    def last_planned_time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        published_total: builtins.int = ...,
-        missed_total: builtins.int = ...,
-        last_planned_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        last_message_id: builtins.str = ...,
-        problem: builtins.str = ...,
-        dropped_total: builtins.int = ...,
-        clock_skipped_total: builtins.int = ...,
+        published_total: _builtins.int = ...,
+        missed_total: _builtins.int = ...,
+        last_planned_time: _timestamp_pb2.Timestamp | None = ...,
+        last_message_id: _builtins.str = ...,
+        problem: _builtins.str = ...,
+        dropped_total: _builtins.int = ...,
+        clock_skipped_total: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["last_planned_time", b"last_planned_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["clock_skipped_total", b"clock_skipped_total", "dropped_total", b"dropped_total", "last_message_id", b"last_message_id", "last_planned_time", b"last_planned_time", "missed_total", b"missed_total", "problem", b"problem", "published_total", b"published_total"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last_planned_time", b"last_planned_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_skipped_total", b"clock_skipped_total", "dropped_total", b"dropped_total", "last_message_id", b"last_message_id", "last_planned_time", b"last_planned_time", "missed_total", b"missed_total", "problem", b"problem", "published_total", b"published_total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ScheduleStatus = ScheduleStatus
+Global___ScheduleStatus: _TypeAlias = ScheduleStatus  # noqa: Y015
 
-@typing.final
-class PutScheduleRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PutScheduleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SCHEDULE_FIELD_NUMBER: builtins.int
-    CREATE_ONLY_FIELD_NUMBER: builtins.int
-    VALIDATE_ONLY_FIELD_NUMBER: builtins.int
-    create_only: builtins.bool
-    validate_only: builtins.bool
-    @property
-    def schedule(self) -> global___Schedule: ...
+    SCHEDULE_FIELD_NUMBER: _builtins.int
+    CREATE_ONLY_FIELD_NUMBER: _builtins.int
+    VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    create_only: _builtins.bool
+    validate_only: _builtins.bool
+    @_builtins.property
+    def schedule(self) -> Global___Schedule: ...
     def __init__(
         self,
         *,
-        schedule: global___Schedule | None = ...,
-        create_only: builtins.bool = ...,
-        validate_only: builtins.bool = ...,
+        schedule: Global___Schedule | None = ...,
+        create_only: _builtins.bool = ...,
+        validate_only: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["schedule", b"schedule"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["create_only", b"create_only", "schedule", b"schedule", "validate_only", b"validate_only"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_only", b"create_only", "schedule", b"schedule", "validate_only", b"validate_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutScheduleRequest = PutScheduleRequest
+Global___PutScheduleRequest: _TypeAlias = PutScheduleRequest  # noqa: Y015
 
-@typing.final
-class PutScheduleResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PutScheduleResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SCHEDULE_FIELD_NUMBER: builtins.int
-    CHANGED_FIELD_NUMBER: builtins.int
-    changed: builtins.bool
-    @property
-    def schedule(self) -> global___Schedule: ...
+    SCHEDULE_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
+    changed: _builtins.bool
+    @_builtins.property
+    def schedule(self) -> Global___Schedule: ...
     def __init__(
         self,
         *,
-        schedule: global___Schedule | None = ...,
-        changed: builtins.bool = ...,
+        schedule: Global___Schedule | None = ...,
+        changed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["schedule", b"schedule"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["changed", b"changed", "schedule", b"schedule"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "schedule", b"schedule"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutScheduleResponse = PutScheduleResponse
+Global___PutScheduleResponse: _TypeAlias = PutScheduleResponse  # noqa: Y015
 
-@typing.final
-class GetScheduleRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetScheduleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetScheduleRequest = GetScheduleRequest
+Global___GetScheduleRequest: _TypeAlias = GetScheduleRequest  # noqa: Y015
 
-@typing.final
-class GetScheduleResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetScheduleResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SCHEDULE_FIELD_NUMBER: builtins.int
-    @property
-    def schedule(self) -> global___Schedule: ...
+    SCHEDULE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def schedule(self) -> Global___Schedule: ...
     def __init__(
         self,
         *,
-        schedule: global___Schedule | None = ...,
+        schedule: Global___Schedule | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["schedule", b"schedule"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["schedule", b"schedule"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetScheduleResponse = GetScheduleResponse
+Global___GetScheduleResponse: _TypeAlias = GetScheduleResponse  # noqa: Y015
 
-@typing.final
-class ListSchedulesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListSchedulesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    TOPIC_FIELD_NUMBER: builtins.int
-    page_size: builtins.int
-    page_token: builtins.str
-    topic: builtins.str
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
+    page_token: _builtins.str
+    topic: _builtins.str
     def __init__(
         self,
         *,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        topic: builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        topic: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListSchedulesRequest = ListSchedulesRequest
+Global___ListSchedulesRequest: _TypeAlias = ListSchedulesRequest  # noqa: Y015
 
-@typing.final
-class ListSchedulesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListSchedulesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SCHEDULES_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
-    @property
-    def schedules(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Schedule]: ...
+    SCHEDULES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    @_builtins.property
+    def schedules(self) -> _containers.RepeatedCompositeFieldContainer[Global___Schedule]: ...
     def __init__(
         self,
         *,
-        schedules: collections.abc.Iterable[global___Schedule] | None = ...,
-        next_page_token: builtins.str = ...,
+        schedules: _abc.Iterable[Global___Schedule] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "schedules", b"schedules"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "schedules", b"schedules"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListSchedulesResponse = ListSchedulesResponse
+Global___ListSchedulesResponse: _TypeAlias = ListSchedulesResponse  # noqa: Y015
 
-@typing.final
-class PauseScheduleRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PauseScheduleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PauseScheduleRequest = PauseScheduleRequest
+Global___PauseScheduleRequest: _TypeAlias = PauseScheduleRequest  # noqa: Y015
 
-@typing.final
-class PauseScheduleResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PauseScheduleResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SCHEDULE_FIELD_NUMBER: builtins.int
-    @property
-    def schedule(self) -> global___Schedule: ...
+    SCHEDULE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def schedule(self) -> Global___Schedule: ...
     def __init__(
         self,
         *,
-        schedule: global___Schedule | None = ...,
+        schedule: Global___Schedule | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["schedule", b"schedule"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["schedule", b"schedule"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PauseScheduleResponse = PauseScheduleResponse
+Global___PauseScheduleResponse: _TypeAlias = PauseScheduleResponse  # noqa: Y015
 
-@typing.final
-class ResumeScheduleRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ResumeScheduleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ResumeScheduleRequest = ResumeScheduleRequest
+Global___ResumeScheduleRequest: _TypeAlias = ResumeScheduleRequest  # noqa: Y015
 
-@typing.final
-class ResumeScheduleResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ResumeScheduleResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SCHEDULE_FIELD_NUMBER: builtins.int
-    @property
-    def schedule(self) -> global___Schedule: ...
+    SCHEDULE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def schedule(self) -> Global___Schedule: ...
     def __init__(
         self,
         *,
-        schedule: global___Schedule | None = ...,
+        schedule: Global___Schedule | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["schedule", b"schedule"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["schedule", b"schedule"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ResumeScheduleResponse = ResumeScheduleResponse
+Global___ResumeScheduleResponse: _TypeAlias = ResumeScheduleResponse  # noqa: Y015
 
-@typing.final
-class RunScheduleRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RunScheduleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    request_id: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    request_id: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        request_id: builtins.str = ...,
+        name: _builtins.str = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "request_id", b"request_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RunScheduleRequest = RunScheduleRequest
+Global___RunScheduleRequest: _TypeAlias = RunScheduleRequest  # noqa: Y015
 
-@typing.final
-class RunScheduleResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RunScheduleResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGE_ID_FIELD_NUMBER: builtins.int
-    message_id: builtins.str
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
     def __init__(
         self,
         *,
-        message_id: builtins.str = ...,
+        message_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["message_id", b"message_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message_id", b"message_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RunScheduleResponse = RunScheduleResponse
+Global___RunScheduleResponse: _TypeAlias = RunScheduleResponse  # noqa: Y015
 
-@typing.final
-class DeleteScheduleRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteScheduleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteScheduleRequest = DeleteScheduleRequest
+Global___DeleteScheduleRequest: _TypeAlias = DeleteScheduleRequest  # noqa: Y015
 
-@typing.final
-class DeleteScheduleResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteScheduleResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteScheduleResponse = DeleteScheduleResponse
+Global___DeleteScheduleResponse: _TypeAlias = DeleteScheduleResponse  # noqa: Y015

@@ -3,29 +3,29 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _SchemaType:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _SchemaTypeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SchemaType.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _SchemaTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SchemaType.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     SCHEMA_TYPE_UNSPECIFIED: _SchemaType.ValueType  # 0
     SCHEMA_TYPE_PROTOCOL_BUFFER: _SchemaType.ValueType  # 1
     SCHEMA_TYPE_AVRO: _SchemaType.ValueType  # 2
@@ -37,14 +37,14 @@ SCHEMA_TYPE_UNSPECIFIED: SchemaType.ValueType  # 0
 SCHEMA_TYPE_PROTOCOL_BUFFER: SchemaType.ValueType  # 1
 SCHEMA_TYPE_AVRO: SchemaType.ValueType  # 2
 SCHEMA_TYPE_JSON_SCHEMA: SchemaType.ValueType  # 100
-global___SchemaType = SchemaType
+Global___SchemaType: _TypeAlias = SchemaType  # noqa: Y015
 
 class _SchemaEncoding:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _SchemaEncodingEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SchemaEncoding.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _SchemaEncodingEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SchemaEncoding.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     SCHEMA_ENCODING_UNSPECIFIED: _SchemaEncoding.ValueType  # 0
     SCHEMA_ENCODING_JSON: _SchemaEncoding.ValueType  # 1
     SCHEMA_ENCODING_BINARY: _SchemaEncoding.ValueType  # 2
@@ -54,14 +54,14 @@ class SchemaEncoding(_SchemaEncoding, metaclass=_SchemaEncodingEnumTypeWrapper):
 SCHEMA_ENCODING_UNSPECIFIED: SchemaEncoding.ValueType  # 0
 SCHEMA_ENCODING_JSON: SchemaEncoding.ValueType  # 1
 SCHEMA_ENCODING_BINARY: SchemaEncoding.ValueType  # 2
-global___SchemaEncoding = SchemaEncoding
+Global___SchemaEncoding: _TypeAlias = SchemaEncoding  # noqa: Y015
 
 class _SchemaCompatibility:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _SchemaCompatibilityEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SchemaCompatibility.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _SchemaCompatibilityEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SchemaCompatibility.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     SCHEMA_COMPATIBILITY_UNSPECIFIED: _SchemaCompatibility.ValueType  # 0
     SCHEMA_COMPATIBILITY_FULL: _SchemaCompatibility.ValueType  # 1
     SCHEMA_COMPATIBILITY_BACKWARD: _SchemaCompatibility.ValueType  # 2
@@ -73,273 +73,322 @@ SCHEMA_COMPATIBILITY_UNSPECIFIED: SchemaCompatibility.ValueType  # 0
 SCHEMA_COMPATIBILITY_FULL: SchemaCompatibility.ValueType  # 1
 SCHEMA_COMPATIBILITY_BACKWARD: SchemaCompatibility.ValueType  # 2
 SCHEMA_COMPATIBILITY_FORWARD: SchemaCompatibility.ValueType  # 3
-global___SchemaCompatibility = SchemaCompatibility
+Global___SchemaCompatibility: _TypeAlias = SchemaCompatibility  # noqa: Y015
 
-@typing.final
-class Schema(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Schema(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    TYPE_FIELD_NUMBER: builtins.int
-    REVISIONS_FIELD_NUMBER: builtins.int
-    COMPATIBILITY_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    type: global___SchemaType.ValueType
-    compatibility: global___SchemaCompatibility.ValueType
-    @property
-    def revisions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SchemaRevision]: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
+    REVISIONS_FIELD_NUMBER: _builtins.int
+    COMPATIBILITY_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    type: Global___SchemaType.ValueType
+    compatibility: Global___SchemaCompatibility.ValueType
+    @_builtins.property
+    def revisions(self) -> _containers.RepeatedCompositeFieldContainer[Global___SchemaRevision]: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        type: global___SchemaType.ValueType = ...,
-        revisions: collections.abc.Iterable[global___SchemaRevision] | None = ...,
-        compatibility: global___SchemaCompatibility.ValueType = ...,
+        name: _builtins.str = ...,
+        type: Global___SchemaType.ValueType = ...,
+        revisions: _abc.Iterable[Global___SchemaRevision] | None = ...,
+        compatibility: Global___SchemaCompatibility.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["compatibility", b"compatibility", "name", b"name", "revisions", b"revisions", "type", b"type"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compatibility", b"compatibility", "name", b"name", "revisions", b"revisions", "type", b"type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Schema = Schema
+Global___Schema: _TypeAlias = Schema  # noqa: Y015
 
-@typing.final
-class SchemaRevision(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SchemaRevision(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    CREATE_TIME_FIELD_NUMBER: builtins.int
-    DEFINITION_FIELD_NUMBER: builtins.int
-    DESCRIPTOR_SET_FIELD_NUMBER: builtins.int
-    MESSAGE_NAME_FIELD_NUMBER: builtins.int
-    id: builtins.str
-    definition: builtins.str
-    descriptor_set: builtins.bytes
-    message_name: builtins.str
-    @property
-    def create_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    ID_FIELD_NUMBER: _builtins.int
+    CREATE_TIME_FIELD_NUMBER: _builtins.int
+    DEFINITION_FIELD_NUMBER: _builtins.int
+    DESCRIPTOR_SET_FIELD_NUMBER: _builtins.int
+    MESSAGE_NAME_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    definition: _builtins.str
+    descriptor_set: _builtins.bytes
+    message_name: _builtins.str
+    @_builtins.property
+    def create_time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
-        create_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        definition: builtins.str = ...,
-        descriptor_set: builtins.bytes = ...,
-        message_name: builtins.str = ...,
+        id: _builtins.str = ...,
+        create_time: _timestamp_pb2.Timestamp | None = ...,
+        definition: _builtins.str = ...,
+        descriptor_set: _builtins.bytes = ...,
+        message_name: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["create_time", b"create_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["create_time", b"create_time", "definition", b"definition", "descriptor_set", b"descriptor_set", "id", b"id", "message_name", b"message_name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "definition", b"definition", "descriptor_set", b"descriptor_set", "id", b"id", "message_name", b"message_name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SchemaRevision = SchemaRevision
+Global___SchemaRevision: _TypeAlias = SchemaRevision  # noqa: Y015
 
-@typing.final
-class TopicSchema(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TopicSchema(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ENCODING_FIELD_NUMBER: builtins.int
-    REGISTRY_HEADER_FIELD_NUMBER: builtins.int
-    ENFORCED_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    encoding: global___SchemaEncoding.ValueType
-    registry_header: builtins.bool
-    enforced: builtins.bool
+    NAME_FIELD_NUMBER: _builtins.int
+    ENCODING_FIELD_NUMBER: _builtins.int
+    REGISTRY_HEADER_FIELD_NUMBER: _builtins.int
+    ENFORCED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    encoding: Global___SchemaEncoding.ValueType
+    registry_header: _builtins.bool
+    enforced: _builtins.bool
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        encoding: global___SchemaEncoding.ValueType = ...,
-        registry_header: builtins.bool = ...,
-        enforced: builtins.bool = ...,
+        name: _builtins.str = ...,
+        encoding: Global___SchemaEncoding.ValueType = ...,
+        registry_header: _builtins.bool = ...,
+        enforced: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["encoding", b"encoding", "enforced", b"enforced", "name", b"name", "registry_header", b"registry_header"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["encoding", b"encoding", "enforced", b"enforced", "name", b"name", "registry_header", b"registry_header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TopicSchema = TopicSchema
+Global___TopicSchema: _TypeAlias = TopicSchema  # noqa: Y015
 
-@typing.final
-class PutSchemaRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PutSchemaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    TYPE_FIELD_NUMBER: builtins.int
-    DEFINITION_FIELD_NUMBER: builtins.int
-    FORCE_FIELD_NUMBER: builtins.int
-    VALIDATE_ONLY_FIELD_NUMBER: builtins.int
-    DESCRIPTOR_SET_FIELD_NUMBER: builtins.int
-    MESSAGE_NAME_FIELD_NUMBER: builtins.int
-    COMPATIBILITY_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    type: global___SchemaType.ValueType
-    definition: builtins.str
-    force: builtins.bool
-    validate_only: builtins.bool
-    descriptor_set: builtins.bytes
-    message_name: builtins.str
-    compatibility: global___SchemaCompatibility.ValueType
+    NAME_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
+    DEFINITION_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    DESCRIPTOR_SET_FIELD_NUMBER: _builtins.int
+    MESSAGE_NAME_FIELD_NUMBER: _builtins.int
+    COMPATIBILITY_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    type: Global___SchemaType.ValueType
+    definition: _builtins.str
+    force: _builtins.bool
+    validate_only: _builtins.bool
+    descriptor_set: _builtins.bytes
+    message_name: _builtins.str
+    compatibility: Global___SchemaCompatibility.ValueType
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        type: global___SchemaType.ValueType = ...,
-        definition: builtins.str = ...,
-        force: builtins.bool = ...,
-        validate_only: builtins.bool = ...,
-        descriptor_set: builtins.bytes = ...,
-        message_name: builtins.str = ...,
-        compatibility: global___SchemaCompatibility.ValueType = ...,
+        name: _builtins.str = ...,
+        type: Global___SchemaType.ValueType = ...,
+        definition: _builtins.str = ...,
+        force: _builtins.bool = ...,
+        validate_only: _builtins.bool = ...,
+        descriptor_set: _builtins.bytes = ...,
+        message_name: _builtins.str = ...,
+        compatibility: Global___SchemaCompatibility.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["compatibility", b"compatibility", "definition", b"definition", "descriptor_set", b"descriptor_set", "force", b"force", "message_name", b"message_name", "name", b"name", "type", b"type", "validate_only", b"validate_only"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compatibility", b"compatibility", "definition", b"definition", "descriptor_set", b"descriptor_set", "force", b"force", "message_name", b"message_name", "name", b"name", "type", b"type", "validate_only", b"validate_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutSchemaRequest = PutSchemaRequest
+Global___PutSchemaRequest: _TypeAlias = PutSchemaRequest  # noqa: Y015
 
-@typing.final
-class PutSchemaResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PutSchemaResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REVISION_ID_FIELD_NUMBER: builtins.int
-    CHANGED_FIELD_NUMBER: builtins.int
-    revision_id: builtins.str
-    changed: builtins.bool
+    REVISION_ID_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
+    revision_id: _builtins.str
+    changed: _builtins.bool
     def __init__(
         self,
         *,
-        revision_id: builtins.str = ...,
-        changed: builtins.bool = ...,
+        revision_id: _builtins.str = ...,
+        changed: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["changed", b"changed", "revision_id", b"revision_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "revision_id", b"revision_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutSchemaResponse = PutSchemaResponse
+Global___PutSchemaResponse: _TypeAlias = PutSchemaResponse  # noqa: Y015
 
-@typing.final
-class GetSchemaRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetSchemaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetSchemaRequest = GetSchemaRequest
+Global___GetSchemaRequest: _TypeAlias = GetSchemaRequest  # noqa: Y015
 
-@typing.final
-class GetSchemaResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetSchemaResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SCHEMA_FIELD_NUMBER: builtins.int
-    @property
-    def schema(self) -> global___Schema: ...
+    SCHEMA_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def schema(self) -> Global___Schema: ...
     def __init__(
         self,
         *,
-        schema: global___Schema | None = ...,
+        schema: Global___Schema | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["schema", b"schema"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["schema", b"schema"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["schema", b"schema"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["schema", b"schema"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetSchemaResponse = GetSchemaResponse
+Global___GetSchemaResponse: _TypeAlias = GetSchemaResponse  # noqa: Y015
 
-@typing.final
-class ListSchemasRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListSchemasRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    page_size: builtins.int
-    page_token: builtins.str
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
+    page_token: _builtins.str
     def __init__(
         self,
         *,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListSchemasRequest = ListSchemasRequest
+Global___ListSchemasRequest: _TypeAlias = ListSchemasRequest  # noqa: Y015
 
-@typing.final
-class ListSchemasResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListSchemasResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SCHEMAS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
-    @property
-    def schemas(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Schema]: ...
+    SCHEMAS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    @_builtins.property
+    def schemas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Schema]: ...
     def __init__(
         self,
         *,
-        schemas: collections.abc.Iterable[global___Schema] | None = ...,
-        next_page_token: builtins.str = ...,
+        schemas: _abc.Iterable[Global___Schema] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "schemas", b"schemas"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "schemas", b"schemas"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListSchemasResponse = ListSchemasResponse
+Global___ListSchemasResponse: _TypeAlias = ListSchemasResponse  # noqa: Y015
 
-@typing.final
-class DeleteSchemaRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteSchemaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    REVISION_ID_FIELD_NUMBER: builtins.int
-    FORCE_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    revision_id: builtins.str
-    force: builtins.bool
+    NAME_FIELD_NUMBER: _builtins.int
+    REVISION_ID_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    revision_id: _builtins.str
+    force: _builtins.bool
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        revision_id: builtins.str = ...,
-        force: builtins.bool = ...,
+        name: _builtins.str = ...,
+        revision_id: _builtins.str = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["force", b"force", "name", b"name", "revision_id", b"revision_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "name", b"name", "revision_id", b"revision_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteSchemaRequest = DeleteSchemaRequest
+Global___DeleteSchemaRequest: _TypeAlias = DeleteSchemaRequest  # noqa: Y015
 
-@typing.final
-class DeleteSchemaResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteSchemaResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteSchemaResponse = DeleteSchemaResponse
+Global___DeleteSchemaResponse: _TypeAlias = DeleteSchemaResponse  # noqa: Y015
 
-@typing.final
-class SetTopicSchemaRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SetTopicSchemaRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    SCHEMA_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    @property
-    def schema(self) -> global___TopicSchema: ...
-    def __init__(
-        self,
-        *,
-        topic: builtins.str = ...,
-        schema: global___TopicSchema | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["schema", b"schema"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["schema", b"schema", "topic", b"topic"]) -> None: ...
-
-global___SetTopicSchemaRequest = SetTopicSchemaRequest
-
-@typing.final
-class SetTopicSchemaResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    SCHEMA_FIELD_NUMBER: builtins.int
-    @property
-    def schema(self) -> global___TopicSchema: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    SCHEMA_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    @_builtins.property
+    def schema(self) -> Global___TopicSchema: ...
     def __init__(
         self,
         *,
-        schema: global___TopicSchema | None = ...,
+        topic: _builtins.str = ...,
+        schema: Global___TopicSchema | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["schema", b"schema"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["schema", b"schema"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["schema", b"schema"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["schema", b"schema", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetTopicSchemaResponse = SetTopicSchemaResponse
+Global___SetTopicSchemaRequest: _TypeAlias = SetTopicSchemaRequest  # noqa: Y015
+
+@_typing.final
+class SetTopicSchemaResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SCHEMA_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def schema(self) -> Global___TopicSchema: ...
+    def __init__(
+        self,
+        *,
+        schema: Global___TopicSchema | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["schema", b"schema"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["schema", b"schema"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetTopicSchemaResponse: _TypeAlias = SetTopicSchemaResponse  # noqa: Y015

@@ -3,146 +3,176 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import quorate.v1.message_pb2
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from quorate.v1 import message_pb2 as _message_pb2
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class AppendToStreamRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    EXPECTED_VERSION_FIELD_NUMBER: builtins.int
-    EVENTS_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    REFUSE_LONG_DELAYS_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    key: builtins.str
-    expected_version: builtins.str
-    request_id: builtins.str
-    refuse_long_delays: builtins.bool
-    @property
-    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[quorate.v1.message_pb2.Message]: ...
+@_typing.final
+class AppendToStreamRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    REFUSE_LONG_DELAYS_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    key: _builtins.str
+    expected_version: _builtins.str
+    request_id: _builtins.str
+    refuse_long_delays: _builtins.bool
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[_message_pb2.Message]: ...
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        key: builtins.str = ...,
-        expected_version: builtins.str = ...,
-        events: collections.abc.Iterable[quorate.v1.message_pb2.Message] | None = ...,
-        request_id: builtins.str = ...,
-        refuse_long_delays: builtins.bool = ...,
+        topic: _builtins.str = ...,
+        key: _builtins.str = ...,
+        expected_version: _builtins.str = ...,
+        events: _abc.Iterable[_message_pb2.Message] | None = ...,
+        request_id: _builtins.str = ...,
+        refuse_long_delays: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["events", b"events", "expected_version", b"expected_version", "key", b"key", "refuse_long_delays", b"refuse_long_delays", "request_id", b"request_id", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "expected_version", b"expected_version", "key", b"key", "refuse_long_delays", b"refuse_long_delays", "request_id", b"request_id", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AppendToStreamRequest = AppendToStreamRequest
+Global___AppendToStreamRequest: _TypeAlias = AppendToStreamRequest  # noqa: Y015
 
-@typing.final
-class AppendToStreamResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AppendToStreamResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VERSION_FIELD_NUMBER: builtins.int
-    version: builtins.str
+    VERSION_FIELD_NUMBER: _builtins.int
+    version: _builtins.str
     def __init__(
         self,
         *,
-        version: builtins.str = ...,
+        version: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AppendToStreamResponse = AppendToStreamResponse
+Global___AppendToStreamResponse: _TypeAlias = AppendToStreamResponse  # noqa: Y015
 
-@typing.final
-class ReadStreamRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReadStreamRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    AFTER_FIELD_NUMBER: builtins.int
-    LAST_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    key: builtins.str
-    after: builtins.str
-    last: builtins.bool
+    TOPIC_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    key: _builtins.str
+    after: _builtins.str
+    last: _builtins.bool
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        key: builtins.str = ...,
-        after: builtins.str = ...,
-        last: builtins.bool = ...,
+        topic: _builtins.str = ...,
+        key: _builtins.str = ...,
+        after: _builtins.str = ...,
+        last: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "key", b"key", "last", b"last", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "key", b"key", "last", b"last", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReadStreamRequest = ReadStreamRequest
+Global___ReadStreamRequest: _TypeAlias = ReadStreamRequest  # noqa: Y015
 
-@typing.final
-class ReadStreamResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReadStreamResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EVENTS_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    MORE_FIELD_NUMBER: builtins.int
-    TRIMMED_FIELD_NUMBER: builtins.int
-    version: builtins.str
-    more: builtins.bool
-    trimmed: builtins.bool
-    @property
-    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[quorate.v1.message_pb2.ReceivedMessage]: ...
+    EVENTS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    TRIMMED_FIELD_NUMBER: _builtins.int
+    version: _builtins.str
+    more: _builtins.bool
+    trimmed: _builtins.bool
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[_message_pb2.ReceivedMessage]: ...
     def __init__(
         self,
         *,
-        events: collections.abc.Iterable[quorate.v1.message_pb2.ReceivedMessage] | None = ...,
-        version: builtins.str = ...,
-        more: builtins.bool = ...,
-        trimmed: builtins.bool = ...,
+        events: _abc.Iterable[_message_pb2.ReceivedMessage] | None = ...,
+        version: _builtins.str = ...,
+        more: _builtins.bool = ...,
+        trimmed: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["events", b"events", "more", b"more", "trimmed", b"trimmed", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "more", b"more", "trimmed", b"trimmed", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReadStreamResponse = ReadStreamResponse
+Global___ReadStreamResponse: _TypeAlias = ReadStreamResponse  # noqa: Y015
 
-@typing.final
-class DeleteStreamRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteStreamRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    EXPECTED_VERSION_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    key: builtins.str
-    expected_version: builtins.str
+    TOPIC_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    key: _builtins.str
+    expected_version: _builtins.str
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        key: builtins.str = ...,
-        expected_version: builtins.str = ...,
+        topic: _builtins.str = ...,
+        key: _builtins.str = ...,
+        expected_version: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["expected_version", b"expected_version", "key", b"key", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_version", b"expected_version", "key", b"key", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteStreamRequest = DeleteStreamRequest
+Global___DeleteStreamRequest: _TypeAlias = DeleteStreamRequest  # noqa: Y015
 
-@typing.final
-class DeleteStreamResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteStreamResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DELETED_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    deleted: builtins.int
-    version: builtins.str
+    DELETED_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    deleted: _builtins.int
+    version: _builtins.str
     def __init__(
         self,
         *,
-        deleted: builtins.int = ...,
-        version: builtins.str = ...,
+        deleted: _builtins.int = ...,
+        version: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["deleted", b"deleted", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteStreamResponse = DeleteStreamResponse
+Global___DeleteStreamResponse: _TypeAlias = DeleteStreamResponse  # noqa: Y015

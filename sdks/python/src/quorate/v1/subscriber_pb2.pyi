@@ -3,31 +3,31 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import quorate.v1.message_pb2
-import quorate.v1.publisher_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quorate.v1 import message_pb2 as _message_pb2
+from quorate.v1 import publisher_pb2 as _publisher_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _KeyOrder:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _KeyOrderEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_KeyOrder.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _KeyOrderEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_KeyOrder.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     KEY_ORDER_UNSPECIFIED: _KeyOrder.ValueType  # 0
     KEY_ORDER_FIRST: _KeyOrder.ValueType  # 1
     KEY_ORDER_NEXT: _KeyOrder.ValueType  # 2
@@ -37,14 +37,14 @@ class KeyOrder(_KeyOrder, metaclass=_KeyOrderEnumTypeWrapper): ...
 KEY_ORDER_UNSPECIFIED: KeyOrder.ValueType  # 0
 KEY_ORDER_FIRST: KeyOrder.ValueType  # 1
 KEY_ORDER_NEXT: KeyOrder.ValueType  # 2
-global___KeyOrder = KeyOrder
+Global___KeyOrder: _TypeAlias = KeyOrder  # noqa: Y015
 
 class _Action:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ActionEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Action.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Action.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     ACTION_UNSPECIFIED: _Action.ValueType  # 0
     ACTION_ACK: _Action.ValueType  # 1
     ACTION_NACK: _Action.ValueType  # 2
@@ -56,14 +56,14 @@ ACTION_UNSPECIFIED: Action.ValueType  # 0
 ACTION_ACK: Action.ValueType  # 1
 ACTION_NACK: Action.ValueType  # 2
 ACTION_EXTEND: Action.ValueType  # 3
-global___Action = Action
+Global___Action: _TypeAlias = Action  # noqa: Y015
 
 class _Outcome:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _OutcomeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Outcome.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Outcome.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     OUTCOME_UNSPECIFIED: _Outcome.ValueType  # 0
     OUTCOME_DONE: _Outcome.ValueType  # 1
     OUTCOME_ALREADY_SETTLED: _Outcome.ValueType  # 2
@@ -83,633 +83,739 @@ OUTCOME_SEEKED: Outcome.ValueType  # 4
 OUTCOME_INVALID: Outcome.ValueType  # 5
 OUTCOME_UNKNOWN: Outcome.ValueType  # 6
 OUTCOME_DEFERRED: Outcome.ValueType  # 7
-global___Outcome = Outcome
+Global___Outcome: _TypeAlias = Outcome  # noqa: Y015
 
-@typing.final
-class SubscribeRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SubscribeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Open(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class Open(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        SUBSCRIPTION_FIELD_NUMBER: builtins.int
-        PARTITIONS_FIELD_NUMBER: builtins.int
-        CREDIT_FIELD_NUMBER: builtins.int
-        HAS_STORE_FIELD_NUMBER: builtins.int
-        RANGES_FIELD_NUMBER: builtins.int
-        PARTITION_ERRORS_FIELD_NUMBER: builtins.int
-        CONSUMER_NAME_FIELD_NUMBER: builtins.int
-        KEEPS_LEASES_FIELD_NUMBER: builtins.int
-        RECALLS_FIELD_NUMBER: builtins.int
-        subscription: builtins.str
-        has_store: builtins.bool
-        ranges: builtins.bool
-        partition_errors: builtins.bool
-        consumer_name: builtins.str
-        keeps_leases: builtins.bool
-        recalls: builtins.bool
-        @property
-        def partitions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-        @property
-        def credit(self) -> global___Credit: ...
+        SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+        PARTITIONS_FIELD_NUMBER: _builtins.int
+        CREDIT_FIELD_NUMBER: _builtins.int
+        HAS_STORE_FIELD_NUMBER: _builtins.int
+        RANGES_FIELD_NUMBER: _builtins.int
+        PARTITION_ERRORS_FIELD_NUMBER: _builtins.int
+        CONSUMER_NAME_FIELD_NUMBER: _builtins.int
+        KEEPS_LEASES_FIELD_NUMBER: _builtins.int
+        RECALLS_FIELD_NUMBER: _builtins.int
+        subscription: _builtins.str
+        has_store: _builtins.bool
+        ranges: _builtins.bool
+        partition_errors: _builtins.bool
+        consumer_name: _builtins.str
+        keeps_leases: _builtins.bool
+        recalls: _builtins.bool
+        @_builtins.property
+        def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+        @_builtins.property
+        def credit(self) -> Global___Credit: ...
         def __init__(
             self,
             *,
-            subscription: builtins.str = ...,
-            partitions: collections.abc.Iterable[builtins.int] | None = ...,
-            credit: global___Credit | None = ...,
-            has_store: builtins.bool = ...,
-            ranges: builtins.bool = ...,
-            partition_errors: builtins.bool = ...,
-            consumer_name: builtins.str = ...,
-            keeps_leases: builtins.bool = ...,
-            recalls: builtins.bool = ...,
+            subscription: _builtins.str = ...,
+            partitions: _abc.Iterable[_builtins.int] | None = ...,
+            credit: Global___Credit | None = ...,
+            has_store: _builtins.bool = ...,
+            ranges: _builtins.bool = ...,
+            partition_errors: _builtins.bool = ...,
+            consumer_name: _builtins.str = ...,
+            keeps_leases: _builtins.bool = ...,
+            recalls: _builtins.bool = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["credit", b"credit"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["consumer_name", b"consumer_name", "credit", b"credit", "has_store", b"has_store", "keeps_leases", b"keeps_leases", "partition_errors", b"partition_errors", "partitions", b"partitions", "ranges", b"ranges", "recalls", b"recalls", "subscription", b"subscription"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["credit", b"credit"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer_name", b"consumer_name", "credit", b"credit", "has_store", b"has_store", "keeps_leases", b"keeps_leases", "partition_errors", b"partition_errors", "partitions", b"partitions", "ranges", b"ranges", "recalls", b"recalls", "subscription", b"subscription"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    OPEN_FIELD_NUMBER: builtins.int
-    CREDIT_FIELD_NUMBER: builtins.int
-    ACK_FIELD_NUMBER: builtins.int
-    NACK_FIELD_NUMBER: builtins.int
-    EXTEND_FIELD_NUMBER: builtins.int
-    ACK_RANGES_FIELD_NUMBER: builtins.int
-    @property
-    def open(self) -> global___SubscribeRequest.Open: ...
-    @property
-    def credit(self) -> global___Credit: ...
-    @property
-    def ack(self) -> global___Ack: ...
-    @property
-    def nack(self) -> global___Nack: ...
-    @property
-    def extend(self) -> global___Extend: ...
-    @property
-    def ack_ranges(self) -> global___AckRanges: ...
+    OPEN_FIELD_NUMBER: _builtins.int
+    CREDIT_FIELD_NUMBER: _builtins.int
+    ACK_FIELD_NUMBER: _builtins.int
+    NACK_FIELD_NUMBER: _builtins.int
+    EXTEND_FIELD_NUMBER: _builtins.int
+    ACK_RANGES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def open(self) -> Global___SubscribeRequest.Open: ...
+    @_builtins.property
+    def credit(self) -> Global___Credit: ...
+    @_builtins.property
+    def ack(self) -> Global___Ack: ...
+    @_builtins.property
+    def nack(self) -> Global___Nack: ...
+    @_builtins.property
+    def extend(self) -> Global___Extend: ...
+    @_builtins.property
+    def ack_ranges(self) -> Global___AckRanges: ...
     def __init__(
         self,
         *,
-        open: global___SubscribeRequest.Open | None = ...,
-        credit: global___Credit | None = ...,
-        ack: global___Ack | None = ...,
-        nack: global___Nack | None = ...,
-        extend: global___Extend | None = ...,
-        ack_ranges: global___AckRanges | None = ...,
+        open: Global___SubscribeRequest.Open | None = ...,
+        credit: Global___Credit | None = ...,
+        ack: Global___Ack | None = ...,
+        nack: Global___Nack | None = ...,
+        extend: Global___Extend | None = ...,
+        ack_ranges: Global___AckRanges | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["ack", b"ack", "ack_ranges", b"ack_ranges", "credit", b"credit", "extend", b"extend", "nack", b"nack", "open", b"open", "request", b"request"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack", b"ack", "ack_ranges", b"ack_ranges", "credit", b"credit", "extend", b"extend", "nack", b"nack", "open", b"open", "request", b"request"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["request", b"request"]) -> typing.Literal["open", "credit", "ack", "nack", "extend", "ack_ranges"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "ack_ranges", b"ack_ranges", "credit", b"credit", "extend", b"extend", "nack", b"nack", "open", b"open", "request", b"request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "ack_ranges", b"ack_ranges", "credit", b"credit", "extend", b"extend", "nack", b"nack", "open", b"open", "request", b"request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["open", "credit", "ack", "nack", "extend", "ack_ranges"]  # noqa: Y015
+    _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
-global___SubscribeRequest = SubscribeRequest
+Global___SubscribeRequest: _TypeAlias = SubscribeRequest  # noqa: Y015
 
-@typing.final
-class Credit(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Credit(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGES_FIELD_NUMBER: builtins.int
-    BYTES_FIELD_NUMBER: builtins.int
-    TAKEN_FIELD_NUMBER: builtins.int
-    ENDS_FIELD_NUMBER: builtins.int
-    messages: builtins.int
-    bytes: builtins.int
-    taken: builtins.int
-    ends: builtins.bool
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    TAKEN_FIELD_NUMBER: _builtins.int
+    ENDS_FIELD_NUMBER: _builtins.int
+    messages: _builtins.int
+    bytes: _builtins.int
+    taken: _builtins.int
+    ends: _builtins.bool
     def __init__(
         self,
         *,
-        messages: builtins.int = ...,
-        bytes: builtins.int = ...,
-        taken: builtins.int = ...,
-        ends: builtins.bool = ...,
+        messages: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+        taken: _builtins.int = ...,
+        ends: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "ends", b"ends", "messages", b"messages", "taken", b"taken"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "ends", b"ends", "messages", b"messages", "taken", b"taken"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Credit = Credit
+Global___Credit: _TypeAlias = Credit  # noqa: Y015
 
-@typing.final
-class Ack(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Ack(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACK_IDS_FIELD_NUMBER: builtins.int
-    @property
-    def ack_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    ACK_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ack_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        ack_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        ack_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ack_ids", b"ack_ids"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_ids", b"ack_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Ack = Ack
+Global___Ack: _TypeAlias = Ack  # noqa: Y015
 
-@typing.final
-class AckRanges(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AckRanges(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RANGES_FIELD_NUMBER: builtins.int
-    @property
-    def ranges(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AckRange]: ...
+    RANGES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___AckRange]: ...
     def __init__(
         self,
         *,
-        ranges: collections.abc.Iterable[global___AckRange] | None = ...,
+        ranges: _abc.Iterable[Global___AckRange] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ranges", b"ranges"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranges", b"ranges"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AckRanges = AckRanges
+Global___AckRanges: _TypeAlias = AckRanges  # noqa: Y015
 
-@typing.final
-class AckRange(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AckRange(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACK_ID_FIELD_NUMBER: builtins.int
-    FOLLOWING_FIELD_NUMBER: builtins.int
-    ack_id: builtins.str
-    following: builtins.int
+    ACK_ID_FIELD_NUMBER: _builtins.int
+    FOLLOWING_FIELD_NUMBER: _builtins.int
+    ack_id: _builtins.str
+    following: _builtins.int
     def __init__(
         self,
         *,
-        ack_id: builtins.str = ...,
-        following: builtins.int = ...,
+        ack_id: _builtins.str = ...,
+        following: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ack_id", b"ack_id", "following", b"following"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_id", b"ack_id", "following", b"following"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AckRange = AckRange
+Global___AckRange: _TypeAlias = AckRange  # noqa: Y015
 
-@typing.final
-class Nack(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Nack(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACK_IDS_FIELD_NUMBER: builtins.int
-    PAUSE_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    UNTOUCHED_FIELD_NUMBER: builtins.int
-    DEAD_LETTER_FIELD_NUMBER: builtins.int
-    error: builtins.str
-    untouched: builtins.bool
-    dead_letter: builtins.bool
-    @property
-    def ack_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def pause(self) -> google.protobuf.duration_pb2.Duration: ...
+    ACK_IDS_FIELD_NUMBER: _builtins.int
+    PAUSE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    UNTOUCHED_FIELD_NUMBER: _builtins.int
+    DEAD_LETTER_FIELD_NUMBER: _builtins.int
+    error: _builtins.str
+    untouched: _builtins.bool
+    dead_letter: _builtins.bool
+    @_builtins.property
+    def ack_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def pause(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        ack_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        pause: google.protobuf.duration_pb2.Duration | None = ...,
-        error: builtins.str = ...,
-        untouched: builtins.bool = ...,
-        dead_letter: builtins.bool = ...,
+        ack_ids: _abc.Iterable[_builtins.str] | None = ...,
+        pause: _duration_pb2.Duration | None = ...,
+        error: _builtins.str = ...,
+        untouched: _builtins.bool = ...,
+        dead_letter: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["pause", b"pause"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_ids", b"ack_ids", "dead_letter", b"dead_letter", "error", b"error", "pause", b"pause", "untouched", b"untouched"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["pause", b"pause"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_ids", b"ack_ids", "dead_letter", b"dead_letter", "error", b"error", "pause", b"pause", "untouched", b"untouched"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Nack = Nack
+Global___Nack: _TypeAlias = Nack  # noqa: Y015
 
-@typing.final
-class Extend(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Extend(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACK_IDS_FIELD_NUMBER: builtins.int
-    ACK_DEADLINE_FIELD_NUMBER: builtins.int
-    @property
-    def ack_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def ack_deadline(self) -> google.protobuf.duration_pb2.Duration: ...
+    ACK_IDS_FIELD_NUMBER: _builtins.int
+    ACK_DEADLINE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ack_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def ack_deadline(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        ack_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        ack_deadline: google.protobuf.duration_pb2.Duration | None = ...,
+        ack_ids: _abc.Iterable[_builtins.str] | None = ...,
+        ack_deadline: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline", "ack_ids", b"ack_ids"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ack_deadline", b"ack_deadline"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_deadline", b"ack_deadline", "ack_ids", b"ack_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Extend = Extend
+Global___Extend: _TypeAlias = Extend  # noqa: Y015
 
-@typing.final
-class SubscribeResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SubscribeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DELIVERIES_FIELD_NUMBER: builtins.int
-    SETTLEMENTS_FIELD_NUMBER: builtins.int
-    ENDED_FIELD_NUMBER: builtins.int
-    DELIVERY_RANGES_FIELD_NUMBER: builtins.int
-    SETTLEMENT_RANGES_FIELD_NUMBER: builtins.int
-    RECALL_FIELD_NUMBER: builtins.int
-    @property
-    def deliveries(self) -> global___Deliveries: ...
-    @property
-    def settlements(self) -> global___Settlements: ...
-    @property
-    def ended(self) -> global___PartitionEnded: ...
-    @property
-    def delivery_ranges(self) -> global___DeliveryRanges: ...
-    @property
-    def settlement_ranges(self) -> global___SettlementRanges: ...
-    @property
-    def recall(self) -> global___Recall: ...
+    DELIVERIES_FIELD_NUMBER: _builtins.int
+    SETTLEMENTS_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
+    DELIVERY_RANGES_FIELD_NUMBER: _builtins.int
+    SETTLEMENT_RANGES_FIELD_NUMBER: _builtins.int
+    RECALL_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def deliveries(self) -> Global___Deliveries: ...
+    @_builtins.property
+    def settlements(self) -> Global___Settlements: ...
+    @_builtins.property
+    def ended(self) -> Global___PartitionEnded: ...
+    @_builtins.property
+    def delivery_ranges(self) -> Global___DeliveryRanges: ...
+    @_builtins.property
+    def settlement_ranges(self) -> Global___SettlementRanges: ...
+    @_builtins.property
+    def recall(self) -> Global___Recall: ...
     def __init__(
         self,
         *,
-        deliveries: global___Deliveries | None = ...,
-        settlements: global___Settlements | None = ...,
-        ended: global___PartitionEnded | None = ...,
-        delivery_ranges: global___DeliveryRanges | None = ...,
-        settlement_ranges: global___SettlementRanges | None = ...,
-        recall: global___Recall | None = ...,
+        deliveries: Global___Deliveries | None = ...,
+        settlements: Global___Settlements | None = ...,
+        ended: Global___PartitionEnded | None = ...,
+        delivery_ranges: Global___DeliveryRanges | None = ...,
+        settlement_ranges: Global___SettlementRanges | None = ...,
+        recall: Global___Recall | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["deliveries", b"deliveries", "delivery_ranges", b"delivery_ranges", "ended", b"ended", "recall", b"recall", "response", b"response", "settlement_ranges", b"settlement_ranges", "settlements", b"settlements"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["deliveries", b"deliveries", "delivery_ranges", b"delivery_ranges", "ended", b"ended", "recall", b"recall", "response", b"response", "settlement_ranges", b"settlement_ranges", "settlements", b"settlements"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["response", b"response"]) -> typing.Literal["deliveries", "settlements", "ended", "delivery_ranges", "settlement_ranges", "recall"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deliveries", b"deliveries", "delivery_ranges", b"delivery_ranges", "ended", b"ended", "recall", b"recall", "response", b"response", "settlement_ranges", b"settlement_ranges", "settlements", b"settlements"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliveries", b"deliveries", "delivery_ranges", b"delivery_ranges", "ended", b"ended", "recall", b"recall", "response", b"response", "settlement_ranges", b"settlement_ranges", "settlements", b"settlements"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["deliveries", "settlements", "ended", "delivery_ranges", "settlement_ranges", "recall"]  # noqa: Y015
+    _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 
-global___SubscribeResponse = SubscribeResponse
+Global___SubscribeResponse: _TypeAlias = SubscribeResponse  # noqa: Y015
 
-@typing.final
-class Recall(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Recall(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACK_IDS_FIELD_NUMBER: builtins.int
-    @property
-    def ack_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    ACK_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ack_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        ack_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        ack_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ack_ids", b"ack_ids"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_ids", b"ack_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Recall = Recall
+Global___Recall: _TypeAlias = Recall  # noqa: Y015
 
-@typing.final
-class PartitionEnded(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PartitionEnded(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PARTITION_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    LEASES_KEPT_FIELD_NUMBER: builtins.int
-    partition: builtins.int
-    leases_kept: builtins.bool
-    @property
-    def error(self) -> quorate.v1.publisher_pb2.PublishError: ...
+    PARTITION_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    LEASES_KEPT_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    leases_kept: _builtins.bool
+    @_builtins.property
+    def error(self) -> _publisher_pb2.PublishError: ...
     def __init__(
         self,
         *,
-        partition: builtins.int = ...,
-        error: quorate.v1.publisher_pb2.PublishError | None = ...,
-        leases_kept: builtins.bool = ...,
+        partition: _builtins.int = ...,
+        error: _publisher_pb2.PublishError | None = ...,
+        leases_kept: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["error", b"error"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "leases_kept", b"leases_kept", "partition", b"partition"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "leases_kept", b"leases_kept", "partition", b"partition"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PartitionEnded = PartitionEnded
+Global___PartitionEnded: _TypeAlias = PartitionEnded  # noqa: Y015
 
-@typing.final
-class Deliveries(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Deliveries(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DELIVERIES_FIELD_NUMBER: builtins.int
-    @property
-    def deliveries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Delivery]: ...
+    DELIVERIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def deliveries(self) -> _containers.RepeatedCompositeFieldContainer[Global___Delivery]: ...
     def __init__(
         self,
         *,
-        deliveries: collections.abc.Iterable[global___Delivery] | None = ...,
+        deliveries: _abc.Iterable[Global___Delivery] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["deliveries", b"deliveries"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliveries", b"deliveries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Deliveries = Deliveries
+Global___Deliveries: _TypeAlias = Deliveries  # noqa: Y015
 
-@typing.final
-class Delivery(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Delivery(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGE_FIELD_NUMBER: builtins.int
-    ACK_ID_FIELD_NUMBER: builtins.int
-    DELIVERY_ATTEMPT_FIELD_NUMBER: builtins.int
-    LAST_ERROR_FIELD_NUMBER: builtins.int
-    KEY_ORDER_FIELD_NUMBER: builtins.int
-    ack_id: builtins.str
-    delivery_attempt: builtins.int
-    last_error: builtins.str
-    key_order: global___KeyOrder.ValueType
-    @property
-    def message(self) -> quorate.v1.message_pb2.ReceivedMessage: ...
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    ACK_ID_FIELD_NUMBER: _builtins.int
+    DELIVERY_ATTEMPT_FIELD_NUMBER: _builtins.int
+    LAST_ERROR_FIELD_NUMBER: _builtins.int
+    KEY_ORDER_FIELD_NUMBER: _builtins.int
+    ack_id: _builtins.str
+    delivery_attempt: _builtins.int
+    last_error: _builtins.str
+    key_order: Global___KeyOrder.ValueType
+    @_builtins.property
+    def message(self) -> _message_pb2.ReceivedMessage: ...
     def __init__(
         self,
         *,
-        message: quorate.v1.message_pb2.ReceivedMessage | None = ...,
-        ack_id: builtins.str = ...,
-        delivery_attempt: builtins.int = ...,
-        last_error: builtins.str = ...,
-        key_order: global___KeyOrder.ValueType = ...,
+        message: _message_pb2.ReceivedMessage | None = ...,
+        ack_id: _builtins.str = ...,
+        delivery_attempt: _builtins.int = ...,
+        last_error: _builtins.str = ...,
+        key_order: Global___KeyOrder.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["message", b"message"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_id", b"ack_id", "delivery_attempt", b"delivery_attempt", "key_order", b"key_order", "last_error", b"last_error", "message", b"message"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_id", b"ack_id", "delivery_attempt", b"delivery_attempt", "key_order", b"key_order", "last_error", b"last_error", "message", b"message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Delivery = Delivery
+Global___Delivery: _TypeAlias = Delivery  # noqa: Y015
 
-@typing.final
-class DeliveryRanges(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeliveryRanges(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RANGES_FIELD_NUMBER: builtins.int
-    @property
-    def ranges(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___DeliveryRange]: ...
+    RANGES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeliveryRange]: ...
     def __init__(
         self,
         *,
-        ranges: collections.abc.Iterable[global___DeliveryRange] | None = ...,
+        ranges: _abc.Iterable[Global___DeliveryRange] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ranges", b"ranges"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranges", b"ranges"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeliveryRanges = DeliveryRanges
+Global___DeliveryRanges: _TypeAlias = DeliveryRanges  # noqa: Y015
 
-@typing.final
-class DeliveryRange(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeliveryRange(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FIRST_FIELD_NUMBER: builtins.int
-    FOLLOWING_FIELD_NUMBER: builtins.int
-    @property
-    def first(self) -> global___Delivery: ...
-    @property
-    def following(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___FollowingMessage]: ...
+    FIRST_FIELD_NUMBER: _builtins.int
+    FOLLOWING_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def first(self) -> Global___Delivery: ...
+    @_builtins.property
+    def following(self) -> _containers.RepeatedCompositeFieldContainer[Global___FollowingMessage]: ...
     def __init__(
         self,
         *,
-        first: global___Delivery | None = ...,
-        following: collections.abc.Iterable[global___FollowingMessage] | None = ...,
+        first: Global___Delivery | None = ...,
+        following: _abc.Iterable[Global___FollowingMessage] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["first", b"first"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["first", b"first", "following", b"following"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["first", b"first"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "following", b"following"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeliveryRange = DeliveryRange
+Global___DeliveryRange: _TypeAlias = DeliveryRange  # noqa: Y015
 
-@typing.final
-class FollowingMessage(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class FollowingMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class AttributesEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class AttributesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    DATA_FIELD_NUMBER: builtins.int
-    ATTRIBUTES_FIELD_NUMBER: builtins.int
-    ORDERING_KEY_FIELD_NUMBER: builtins.int
-    PUBLISH_TIME_MS_FIELD_NUMBER: builtins.int
-    data: builtins.bytes
-    ordering_key: builtins.str
-    publish_time_ms: builtins.int
-    @property
-    def attributes(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
+    DATA_FIELD_NUMBER: _builtins.int
+    ATTRIBUTES_FIELD_NUMBER: _builtins.int
+    ORDERING_KEY_FIELD_NUMBER: _builtins.int
+    PUBLISH_TIME_MS_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    ordering_key: _builtins.str
+    publish_time_ms: _builtins.int
+    @_builtins.property
+    def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
         self,
         *,
-        data: builtins.bytes = ...,
-        attributes: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        ordering_key: builtins.str = ...,
-        publish_time_ms: builtins.int = ...,
+        data: _builtins.bytes = ...,
+        attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        ordering_key: _builtins.str = ...,
+        publish_time_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["attributes", b"attributes", "data", b"data", "ordering_key", b"ordering_key", "publish_time_ms", b"publish_time_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "data", b"data", "ordering_key", b"ordering_key", "publish_time_ms", b"publish_time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___FollowingMessage = FollowingMessage
+Global___FollowingMessage: _TypeAlias = FollowingMessage  # noqa: Y015
 
-@typing.final
-class Settlements(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Settlements(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SETTLEMENTS_FIELD_NUMBER: builtins.int
-    @property
-    def settlements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Settlement]: ...
+    SETTLEMENTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def settlements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Settlement]: ...
     def __init__(
         self,
         *,
-        settlements: collections.abc.Iterable[global___Settlement] | None = ...,
+        settlements: _abc.Iterable[Global___Settlement] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["settlements", b"settlements"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["settlements", b"settlements"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Settlements = Settlements
+Global___Settlements: _TypeAlias = Settlements  # noqa: Y015
 
-@typing.final
-class Settlement(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Settlement(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACK_ID_FIELD_NUMBER: builtins.int
-    OUTCOME_FIELD_NUMBER: builtins.int
-    ACTION_FIELD_NUMBER: builtins.int
-    ack_id: builtins.str
-    outcome: global___Outcome.ValueType
-    action: global___Action.ValueType
+    ACK_ID_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    ack_id: _builtins.str
+    outcome: Global___Outcome.ValueType
+    action: Global___Action.ValueType
     def __init__(
         self,
         *,
-        ack_id: builtins.str = ...,
-        outcome: global___Outcome.ValueType = ...,
-        action: global___Action.ValueType = ...,
+        ack_id: _builtins.str = ...,
+        outcome: Global___Outcome.ValueType = ...,
+        action: Global___Action.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ack_id", b"ack_id", "action", b"action", "outcome", b"outcome"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_id", b"ack_id", "action", b"action", "outcome", b"outcome"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Settlement = Settlement
+Global___Settlement: _TypeAlias = Settlement  # noqa: Y015
 
-@typing.final
-class SettlementRanges(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SettlementRanges(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RANGES_FIELD_NUMBER: builtins.int
-    @property
-    def ranges(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SettlementRange]: ...
+    RANGES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___SettlementRange]: ...
     def __init__(
         self,
         *,
-        ranges: collections.abc.Iterable[global___SettlementRange] | None = ...,
+        ranges: _abc.Iterable[Global___SettlementRange] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ranges", b"ranges"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranges", b"ranges"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SettlementRanges = SettlementRanges
+Global___SettlementRanges: _TypeAlias = SettlementRanges  # noqa: Y015
 
-@typing.final
-class SettlementRange(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SettlementRange(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FIRST_FIELD_NUMBER: builtins.int
-    FOLLOWING_FIELD_NUMBER: builtins.int
-    following: builtins.int
-    @property
-    def first(self) -> global___Settlement: ...
+    FIRST_FIELD_NUMBER: _builtins.int
+    FOLLOWING_FIELD_NUMBER: _builtins.int
+    following: _builtins.int
+    @_builtins.property
+    def first(self) -> Global___Settlement: ...
     def __init__(
         self,
         *,
-        first: global___Settlement | None = ...,
-        following: builtins.int = ...,
+        first: Global___Settlement | None = ...,
+        following: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["first", b"first"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["first", b"first", "following", b"following"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["first", b"first"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "following", b"following"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SettlementRange = SettlementRange
+Global___SettlementRange: _TypeAlias = SettlementRange  # noqa: Y015
 
-@typing.final
-class PullRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PullRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    MAX_MESSAGES_FIELD_NUMBER: builtins.int
-    WAIT_FIELD_NUMBER: builtins.int
-    PARTITIONS_FIELD_NUMBER: builtins.int
-    CONSUMER_NAME_FIELD_NUMBER: builtins.int
-    subscription: builtins.str
-    max_messages: builtins.int
-    consumer_name: builtins.str
-    @property
-    def wait(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def partitions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    MAX_MESSAGES_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    CONSUMER_NAME_FIELD_NUMBER: _builtins.int
+    subscription: _builtins.str
+    max_messages: _builtins.int
+    consumer_name: _builtins.str
+    @_builtins.property
+    def wait(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        subscription: builtins.str = ...,
-        max_messages: builtins.int = ...,
-        wait: google.protobuf.duration_pb2.Duration | None = ...,
-        partitions: collections.abc.Iterable[builtins.int] | None = ...,
-        consumer_name: builtins.str = ...,
+        subscription: _builtins.str = ...,
+        max_messages: _builtins.int = ...,
+        wait: _duration_pb2.Duration | None = ...,
+        partitions: _abc.Iterable[_builtins.int] | None = ...,
+        consumer_name: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["wait", b"wait"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["consumer_name", b"consumer_name", "max_messages", b"max_messages", "partitions", b"partitions", "subscription", b"subscription", "wait", b"wait"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["wait", b"wait"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer_name", b"consumer_name", "max_messages", b"max_messages", "partitions", b"partitions", "subscription", b"subscription", "wait", b"wait"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PullRequest = PullRequest
+Global___PullRequest: _TypeAlias = PullRequest  # noqa: Y015
 
-@typing.final
-class PullResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PullResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DELIVERIES_FIELD_NUMBER: builtins.int
-    @property
-    def deliveries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Delivery]: ...
+    DELIVERIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def deliveries(self) -> _containers.RepeatedCompositeFieldContainer[Global___Delivery]: ...
     def __init__(
         self,
         *,
-        deliveries: collections.abc.Iterable[global___Delivery] | None = ...,
+        deliveries: _abc.Iterable[Global___Delivery] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["deliveries", b"deliveries"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliveries", b"deliveries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PullResponse = PullResponse
+Global___PullResponse: _TypeAlias = PullResponse  # noqa: Y015
 
-@typing.final
-class AcknowledgeRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AcknowledgeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    ACK_IDS_FIELD_NUMBER: builtins.int
-    subscription: builtins.str
-    @property
-    def ack_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    ACK_IDS_FIELD_NUMBER: _builtins.int
+    subscription: _builtins.str
+    @_builtins.property
+    def ack_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        subscription: builtins.str = ...,
-        ack_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        subscription: _builtins.str = ...,
+        ack_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ack_ids", b"ack_ids", "subscription", b"subscription"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_ids", b"ack_ids", "subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AcknowledgeRequest = AcknowledgeRequest
+Global___AcknowledgeRequest: _TypeAlias = AcknowledgeRequest  # noqa: Y015
 
-@typing.final
-class AcknowledgeResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AcknowledgeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SETTLEMENTS_FIELD_NUMBER: builtins.int
-    @property
-    def settlements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Settlement]: ...
+    SETTLEMENTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def settlements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Settlement]: ...
     def __init__(
         self,
         *,
-        settlements: collections.abc.Iterable[global___Settlement] | None = ...,
+        settlements: _abc.Iterable[Global___Settlement] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["settlements", b"settlements"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["settlements", b"settlements"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AcknowledgeResponse = AcknowledgeResponse
+Global___AcknowledgeResponse: _TypeAlias = AcknowledgeResponse  # noqa: Y015
 
-@typing.final
-class ModifyAckDeadlineRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ModifyAckDeadlineRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    EXTEND_FIELD_NUMBER: builtins.int
-    subscription: builtins.str
-    @property
-    def extend(self) -> global___Extend: ...
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    EXTEND_FIELD_NUMBER: _builtins.int
+    subscription: _builtins.str
+    @_builtins.property
+    def extend(self) -> Global___Extend: ...
     def __init__(
         self,
         *,
-        subscription: builtins.str = ...,
-        extend: global___Extend | None = ...,
+        subscription: _builtins.str = ...,
+        extend: Global___Extend | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["extend", b"extend"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["extend", b"extend", "subscription", b"subscription"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["extend", b"extend"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["extend", b"extend", "subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ModifyAckDeadlineRequest = ModifyAckDeadlineRequest
+Global___ModifyAckDeadlineRequest: _TypeAlias = ModifyAckDeadlineRequest  # noqa: Y015
 
-@typing.final
-class ModifyAckDeadlineResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ModifyAckDeadlineResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SETTLEMENTS_FIELD_NUMBER: builtins.int
-    @property
-    def settlements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Settlement]: ...
+    SETTLEMENTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def settlements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Settlement]: ...
     def __init__(
         self,
         *,
-        settlements: collections.abc.Iterable[global___Settlement] | None = ...,
+        settlements: _abc.Iterable[Global___Settlement] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["settlements", b"settlements"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["settlements", b"settlements"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ModifyAckDeadlineResponse = ModifyAckDeadlineResponse
+Global___ModifyAckDeadlineResponse: _TypeAlias = ModifyAckDeadlineResponse  # noqa: Y015
 
-@typing.final
-class NackRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class NackRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    NACK_FIELD_NUMBER: builtins.int
-    subscription: builtins.str
-    @property
-    def nack(self) -> global___Nack: ...
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    NACK_FIELD_NUMBER: _builtins.int
+    subscription: _builtins.str
+    @_builtins.property
+    def nack(self) -> Global___Nack: ...
     def __init__(
         self,
         *,
-        subscription: builtins.str = ...,
-        nack: global___Nack | None = ...,
+        subscription: _builtins.str = ...,
+        nack: Global___Nack | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["nack", b"nack"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["nack", b"nack", "subscription", b"subscription"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["nack", b"nack"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nack", b"nack", "subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NackRequest = NackRequest
+Global___NackRequest: _TypeAlias = NackRequest  # noqa: Y015
 
-@typing.final
-class NackResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class NackResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SETTLEMENTS_FIELD_NUMBER: builtins.int
-    @property
-    def settlements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Settlement]: ...
+    SETTLEMENTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def settlements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Settlement]: ...
     def __init__(
         self,
         *,
-        settlements: collections.abc.Iterable[global___Settlement] | None = ...,
+        settlements: _abc.Iterable[Global___Settlement] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["settlements", b"settlements"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["settlements", b"settlements"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NackResponse = NackResponse
+Global___NackResponse: _TypeAlias = NackResponse  # noqa: Y015

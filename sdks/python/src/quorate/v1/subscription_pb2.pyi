@@ -3,34 +3,34 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.field_mask_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import quorate.v1.forecast_pb2
-import quorate.v1.message_pb2
-import quorate.v1.reader_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import field_mask_pb2 as _field_mask_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quorate.v1 import forecast_pb2 as _forecast_pb2
+from quorate.v1 import message_pb2 as _message_pb2
+from quorate.v1 import reader_pb2 as _reader_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _PushFormat:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PushFormatEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PushFormat.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PushFormatEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PushFormat.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PUSH_FORMAT_UNSPECIFIED: _PushFormat.ValueType  # 0
     PUSH_FORMAT_WRAPPED: _PushFormat.ValueType  # 1
     PUSH_FORMAT_RAW: _PushFormat.ValueType  # 2
@@ -44,14 +44,14 @@ PUSH_FORMAT_WRAPPED: PushFormat.ValueType  # 1
 PUSH_FORMAT_RAW: PushFormat.ValueType  # 2
 PUSH_FORMAT_RAW_WITH_HEADERS: PushFormat.ValueType  # 3
 PUSH_FORMAT_CLOUD_EVENT: PushFormat.ValueType  # 4
-global___PushFormat = PushFormat
+Global___PushFormat: _TypeAlias = PushFormat  # noqa: Y015
 
 class _RouteStrategy:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _RouteStrategyEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_RouteStrategy.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _RouteStrategyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RouteStrategy.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     ROUTE_STRATEGY_UNSPECIFIED: _RouteStrategy.ValueType  # 0
     ROUTE_STRATEGY_FIRST: _RouteStrategy.ValueType  # 1
     ROUTE_STRATEGY_TURNS: _RouteStrategy.ValueType  # 2
@@ -67,14 +67,14 @@ ROUTE_STRATEGY_TURNS: RouteStrategy.ValueType  # 2
 ROUTE_STRATEGY_WEIGHT: RouteStrategy.ValueType  # 3
 ROUTE_STRATEGY_KEY: RouteStrategy.ValueType  # 4
 ROUTE_STRATEGY_ALL: RouteStrategy.ValueType  # 5
-global___RouteStrategy = RouteStrategy
+Global___RouteStrategy: _TypeAlias = RouteStrategy  # noqa: Y015
 
 class _BreakerState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _BreakerStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_BreakerState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _BreakerStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_BreakerState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     BREAKER_STATE_UNSPECIFIED: _BreakerState.ValueType  # 0
     BREAKER_STATE_CLOSED: _BreakerState.ValueType  # 1
     BREAKER_STATE_OPEN: _BreakerState.ValueType  # 2
@@ -86,14 +86,14 @@ BREAKER_STATE_UNSPECIFIED: BreakerState.ValueType  # 0
 BREAKER_STATE_CLOSED: BreakerState.ValueType  # 1
 BREAKER_STATE_OPEN: BreakerState.ValueType  # 2
 BREAKER_STATE_PROBING: BreakerState.ValueType  # 3
-global___BreakerState = BreakerState
+Global___BreakerState: _TypeAlias = BreakerState  # noqa: Y015
 
 class _ConsumerState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ConsumerStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ConsumerState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ConsumerStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ConsumerState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     CONSUMER_STATE_UNSPECIFIED: _ConsumerState.ValueType  # 0
     CONSUMER_STATE_HEALTHY: _ConsumerState.ValueType  # 1
     CONSUMER_STATE_SLOW: _ConsumerState.ValueType  # 2
@@ -105,14 +105,14 @@ CONSUMER_STATE_UNSPECIFIED: ConsumerState.ValueType  # 0
 CONSUMER_STATE_HEALTHY: ConsumerState.ValueType  # 1
 CONSUMER_STATE_SLOW: ConsumerState.ValueType  # 2
 CONSUMER_STATE_FAILING: ConsumerState.ValueType  # 3
-global___ConsumerState = ConsumerState
+Global___ConsumerState: _TypeAlias = ConsumerState  # noqa: Y015
 
 class _ConsumerKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ConsumerKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ConsumerKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ConsumerKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ConsumerKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     CONSUMER_KIND_UNSPECIFIED: _ConsumerKind.ValueType  # 0
     CONSUMER_KIND_STREAM: _ConsumerKind.ValueType  # 1
     CONSUMER_KIND_PULL: _ConsumerKind.ValueType  # 2
@@ -126,1187 +126,1367 @@ CONSUMER_KIND_STREAM: ConsumerKind.ValueType  # 1
 CONSUMER_KIND_PULL: ConsumerKind.ValueType  # 2
 CONSUMER_KIND_PUSH: ConsumerKind.ValueType  # 3
 CONSUMER_KIND_ROUTE: ConsumerKind.ValueType  # 4
-global___ConsumerKind = ConsumerKind
+Global___ConsumerKind: _TypeAlias = ConsumerKind  # noqa: Y015
 
-@typing.final
-class Subscription(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Subscription(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class LabelsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    NAME_FIELD_NUMBER: builtins.int
-    SUBSCRIPTION_ID_FIELD_NUMBER: builtins.int
-    TOPIC_FIELD_NUMBER: builtins.int
-    ACK_DEADLINE_FIELD_NUMBER: builtins.int
-    RETRY_POLICY_FIELD_NUMBER: builtins.int
-    DEAD_LETTER_POLICY_FIELD_NUMBER: builtins.int
-    ORDERED_FIELD_NUMBER: builtins.int
-    LABELS_FIELD_NUMBER: builtins.int
-    ETAG_FIELD_NUMBER: builtins.int
-    PARTITION_STATUS_FIELD_NUMBER: builtins.int
-    FILTER_FIELD_NUMBER: builtins.int
-    ROUTE_FIELD_NUMBER: builtins.int
-    OWNERS_FIELD_NUMBER: builtins.int
-    LACKS_OWNER_FIELD_NUMBER: builtins.int
-    STOPPED_FIELD_NUMBER: builtins.int
-    PAUSED_FIELD_NUMBER: builtins.int
-    CIRCUIT_BREAKER_FIELD_NUMBER: builtins.int
-    PUSH_FIELD_NUMBER: builtins.int
-    CREATE_TIME_FIELD_NUMBER: builtins.int
-    UPDATE_TIME_FIELD_NUMBER: builtins.int
-    MAX_DELIVERIES_PER_SECOND_FIELD_NUMBER: builtins.int
-    RETRIES_STEPS_FIELD_NUMBER: builtins.int
-    SHARE_GROUP_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    subscription_id: builtins.int
-    topic: builtins.str
-    ordered: builtins.bool
-    etag: builtins.str
-    filter: builtins.str
-    lacks_owner: builtins.bool
-    stopped: builtins.str
-    paused: builtins.bool
-    max_deliveries_per_second: builtins.int
-    retries_steps: builtins.bool
-    share_group: builtins.str
-    @property
-    def ack_deadline(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def retry_policy(self) -> global___RetryPolicy: ...
-    @property
-    def dead_letter_policy(self) -> global___DeadLetterPolicy: ...
-    @property
-    def labels(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
-    @property
-    def partition_status(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SubscriptionPartitionStatus]: ...
-    @property
-    def route(self) -> global___Route: ...
-    @property
-    def owners(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def circuit_breaker(self) -> global___CircuitBreaker: ...
-    @property
-    def push(self) -> global___PushConfig: ...
-    @property
-    def create_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    @property
-    def update_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_ID_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    ACK_DEADLINE_FIELD_NUMBER: _builtins.int
+    RETRY_POLICY_FIELD_NUMBER: _builtins.int
+    DEAD_LETTER_POLICY_FIELD_NUMBER: _builtins.int
+    ORDERED_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    ETAG_FIELD_NUMBER: _builtins.int
+    PARTITION_STATUS_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    ROUTE_FIELD_NUMBER: _builtins.int
+    OWNERS_FIELD_NUMBER: _builtins.int
+    LACKS_OWNER_FIELD_NUMBER: _builtins.int
+    STOPPED_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
+    CIRCUIT_BREAKER_FIELD_NUMBER: _builtins.int
+    PUSH_FIELD_NUMBER: _builtins.int
+    CREATE_TIME_FIELD_NUMBER: _builtins.int
+    UPDATE_TIME_FIELD_NUMBER: _builtins.int
+    MAX_DELIVERIES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    RETRIES_STEPS_FIELD_NUMBER: _builtins.int
+    SHARE_GROUP_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    subscription_id: _builtins.int
+    topic: _builtins.str
+    ordered: _builtins.bool
+    etag: _builtins.str
+    filter: _builtins.str
+    lacks_owner: _builtins.bool
+    stopped: _builtins.str
+    paused: _builtins.bool
+    max_deliveries_per_second: _builtins.int
+    retries_steps: _builtins.bool
+    share_group: _builtins.str
+    @_builtins.property
+    def ack_deadline(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def retry_policy(self) -> Global___RetryPolicy: ...
+    @_builtins.property
+    def dead_letter_policy(self) -> Global___DeadLetterPolicy: ...
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def partition_status(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubscriptionPartitionStatus]: ...
+    @_builtins.property
+    def route(self) -> Global___Route: ...
+    @_builtins.property
+    def owners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def circuit_breaker(self) -> Global___CircuitBreaker: ...
+    @_builtins.property
+    def push(self) -> Global___PushConfig: ...
+    @_builtins.property
+    def create_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def update_time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        subscription_id: builtins.int = ...,
-        topic: builtins.str = ...,
-        ack_deadline: google.protobuf.duration_pb2.Duration | None = ...,
-        retry_policy: global___RetryPolicy | None = ...,
-        dead_letter_policy: global___DeadLetterPolicy | None = ...,
-        ordered: builtins.bool = ...,
-        labels: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        etag: builtins.str = ...,
-        partition_status: collections.abc.Iterable[global___SubscriptionPartitionStatus] | None = ...,
-        filter: builtins.str = ...,
-        route: global___Route | None = ...,
-        owners: collections.abc.Iterable[builtins.str] | None = ...,
-        lacks_owner: builtins.bool = ...,
-        stopped: builtins.str = ...,
-        paused: builtins.bool = ...,
-        circuit_breaker: global___CircuitBreaker | None = ...,
-        push: global___PushConfig | None = ...,
-        create_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        update_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        max_deliveries_per_second: builtins.int = ...,
-        retries_steps: builtins.bool = ...,
-        share_group: builtins.str = ...,
+        name: _builtins.str = ...,
+        subscription_id: _builtins.int = ...,
+        topic: _builtins.str = ...,
+        ack_deadline: _duration_pb2.Duration | None = ...,
+        retry_policy: Global___RetryPolicy | None = ...,
+        dead_letter_policy: Global___DeadLetterPolicy | None = ...,
+        ordered: _builtins.bool = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        etag: _builtins.str = ...,
+        partition_status: _abc.Iterable[Global___SubscriptionPartitionStatus] | None = ...,
+        filter: _builtins.str = ...,
+        route: Global___Route | None = ...,
+        owners: _abc.Iterable[_builtins.str] | None = ...,
+        lacks_owner: _builtins.bool = ...,
+        stopped: _builtins.str = ...,
+        paused: _builtins.bool = ...,
+        circuit_breaker: Global___CircuitBreaker | None = ...,
+        push: Global___PushConfig | None = ...,
+        create_time: _timestamp_pb2.Timestamp | None = ...,
+        update_time: _timestamp_pb2.Timestamp | None = ...,
+        max_deliveries_per_second: _builtins.int = ...,
+        retries_steps: _builtins.bool = ...,
+        share_group: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline", "circuit_breaker", b"circuit_breaker", "create_time", b"create_time", "dead_letter_policy", b"dead_letter_policy", "push", b"push", "retry_policy", b"retry_policy", "route", b"route", "update_time", b"update_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_deadline", b"ack_deadline", "circuit_breaker", b"circuit_breaker", "create_time", b"create_time", "dead_letter_policy", b"dead_letter_policy", "etag", b"etag", "filter", b"filter", "labels", b"labels", "lacks_owner", b"lacks_owner", "max_deliveries_per_second", b"max_deliveries_per_second", "name", b"name", "ordered", b"ordered", "owners", b"owners", "partition_status", b"partition_status", "paused", b"paused", "push", b"push", "retries_steps", b"retries_steps", "retry_policy", b"retry_policy", "route", b"route", "share_group", b"share_group", "stopped", b"stopped", "subscription_id", b"subscription_id", "topic", b"topic", "update_time", b"update_time"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ack_deadline", b"ack_deadline", "circuit_breaker", b"circuit_breaker", "create_time", b"create_time", "dead_letter_policy", b"dead_letter_policy", "push", b"push", "retry_policy", b"retry_policy", "route", b"route", "update_time", b"update_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_deadline", b"ack_deadline", "circuit_breaker", b"circuit_breaker", "create_time", b"create_time", "dead_letter_policy", b"dead_letter_policy", "etag", b"etag", "filter", b"filter", "labels", b"labels", "lacks_owner", b"lacks_owner", "max_deliveries_per_second", b"max_deliveries_per_second", "name", b"name", "ordered", b"ordered", "owners", b"owners", "partition_status", b"partition_status", "paused", b"paused", "push", b"push", "retries_steps", b"retries_steps", "retry_policy", b"retry_policy", "route", b"route", "share_group", b"share_group", "stopped", b"stopped", "subscription_id", b"subscription_id", "topic", b"topic", "update_time", b"update_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Subscription = Subscription
+Global___Subscription: _TypeAlias = Subscription  # noqa: Y015
 
-@typing.final
-class CircuitBreaker(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CircuitBreaker(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FAILURE_PERCENT_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    MIN_FAILURES_FIELD_NUMBER: builtins.int
-    PROBE_INTERVAL_FIELD_NUMBER: builtins.int
-    failure_percent: builtins.int
-    window: builtins.int
-    min_failures: builtins.int
-    @property
-    def probe_interval(self) -> google.protobuf.duration_pb2.Duration: ...
+    FAILURE_PERCENT_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    MIN_FAILURES_FIELD_NUMBER: _builtins.int
+    PROBE_INTERVAL_FIELD_NUMBER: _builtins.int
+    failure_percent: _builtins.int
+    window: _builtins.int
+    min_failures: _builtins.int
+    @_builtins.property
+    def probe_interval(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        failure_percent: builtins.int | None = ...,
-        window: builtins.int | None = ...,
-        min_failures: builtins.int | None = ...,
-        probe_interval: google.protobuf.duration_pb2.Duration | None = ...,
+        failure_percent: _builtins.int | None = ...,
+        window: _builtins.int | None = ...,
+        min_failures: _builtins.int | None = ...,
+        probe_interval: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_failure_percent", b"_failure_percent", "_min_failures", b"_min_failures", "_window", b"_window", "failure_percent", b"failure_percent", "min_failures", b"min_failures", "probe_interval", b"probe_interval", "window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_failure_percent", b"_failure_percent", "_min_failures", b"_min_failures", "_window", b"_window", "failure_percent", b"failure_percent", "min_failures", b"min_failures", "probe_interval", b"probe_interval", "window", b"window"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_failure_percent", b"_failure_percent"]) -> typing.Literal["failure_percent"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_min_failures", b"_min_failures"]) -> typing.Literal["min_failures"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_window", b"_window"]) -> typing.Literal["window"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_failure_percent", b"_failure_percent", "_min_failures", b"_min_failures", "_window", b"_window", "failure_percent", b"failure_percent", "min_failures", b"min_failures", "probe_interval", b"probe_interval", "window", b"window"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure_percent", b"_failure_percent", "_min_failures", b"_min_failures", "_window", b"_window", "failure_percent", b"failure_percent", "min_failures", b"min_failures", "probe_interval", b"probe_interval", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__failure_percent: _TypeAlias = _typing.Literal["failure_percent"]  # noqa: Y015
+    _WhichOneofArgType__failure_percent: _TypeAlias = _typing.Literal["_failure_percent", b"_failure_percent"]  # noqa: Y015
+    _WhichOneofReturnType__min_failures: _TypeAlias = _typing.Literal["min_failures"]  # noqa: Y015
+    _WhichOneofArgType__min_failures: _TypeAlias = _typing.Literal["_min_failures", b"_min_failures"]  # noqa: Y015
+    _WhichOneofReturnType__window: _TypeAlias = _typing.Literal["window"]  # noqa: Y015
+    _WhichOneofArgType__window: _TypeAlias = _typing.Literal["_window", b"_window"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__failure_percent) -> _WhichOneofReturnType__failure_percent | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__min_failures) -> _WhichOneofReturnType__min_failures | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__window) -> _WhichOneofReturnType__window | None: ...
 
-global___CircuitBreaker = CircuitBreaker
+Global___CircuitBreaker: _TypeAlias = CircuitBreaker  # noqa: Y015
 
-@typing.final
-class PushConfig(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PushConfig(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    URL_FIELD_NUMBER: builtins.int
-    FORMAT_FIELD_NUMBER: builtins.int
-    MAX_CONCURRENCY_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    SECRET_FINGERPRINT_FIELD_NUMBER: builtins.int
-    url: builtins.str
-    format: global___PushFormat.ValueType
-    max_concurrency: builtins.int
-    secret: builtins.str
-    secret_fingerprint: builtins.str
+    URL_FIELD_NUMBER: _builtins.int
+    FORMAT_FIELD_NUMBER: _builtins.int
+    MAX_CONCURRENCY_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    SECRET_FINGERPRINT_FIELD_NUMBER: _builtins.int
+    url: _builtins.str
+    format: Global___PushFormat.ValueType
+    max_concurrency: _builtins.int
+    secret: _builtins.str
+    secret_fingerprint: _builtins.str
     def __init__(
         self,
         *,
-        url: builtins.str = ...,
-        format: global___PushFormat.ValueType = ...,
-        max_concurrency: builtins.int | None = ...,
-        secret: builtins.str | None = ...,
-        secret_fingerprint: builtins.str = ...,
+        url: _builtins.str = ...,
+        format: Global___PushFormat.ValueType = ...,
+        max_concurrency: _builtins.int | None = ...,
+        secret: _builtins.str | None = ...,
+        secret_fingerprint: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_max_concurrency", b"_max_concurrency", "_secret", b"_secret", "max_concurrency", b"max_concurrency", "secret", b"secret"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_max_concurrency", b"_max_concurrency", "_secret", b"_secret", "format", b"format", "max_concurrency", b"max_concurrency", "secret", b"secret", "secret_fingerprint", b"secret_fingerprint", "url", b"url"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_max_concurrency", b"_max_concurrency"]) -> typing.Literal["max_concurrency"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_secret", b"_secret"]) -> typing.Literal["secret"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_max_concurrency", b"_max_concurrency", "_secret", b"_secret", "max_concurrency", b"max_concurrency", "secret", b"secret"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_concurrency", b"_max_concurrency", "_secret", b"_secret", "format", b"format", "max_concurrency", b"max_concurrency", "secret", b"secret", "secret_fingerprint", b"secret_fingerprint", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__max_concurrency: _TypeAlias = _typing.Literal["max_concurrency"]  # noqa: Y015
+    _WhichOneofArgType__max_concurrency: _TypeAlias = _typing.Literal["_max_concurrency", b"_max_concurrency"]  # noqa: Y015
+    _WhichOneofReturnType__secret: _TypeAlias = _typing.Literal["secret"]  # noqa: Y015
+    _WhichOneofArgType__secret: _TypeAlias = _typing.Literal["_secret", b"_secret"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_concurrency) -> _WhichOneofReturnType__max_concurrency | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__secret) -> _WhichOneofReturnType__secret | None: ...
 
-global___PushConfig = PushConfig
+Global___PushConfig: _TypeAlias = PushConfig  # noqa: Y015
 
-@typing.final
-class Route(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Route(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class SetAttributesEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class SetAttributesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    TO_FIELD_NUMBER: builtins.int
-    STRATEGY_FIELD_NUMBER: builtins.int
-    SET_ATTRIBUTES_FIELD_NUMBER: builtins.int
-    REMOVE_ATTRIBUTES_FIELD_NUMBER: builtins.int
-    ORDERING_KEY_FIELD_NUMBER: builtins.int
-    DATA_FIELD_NUMBER: builtins.int
-    SKIP_UNHEALTHY_FIELD_NUMBER: builtins.int
-    strategy: global___RouteStrategy.ValueType
-    ordering_key: builtins.str
-    data: builtins.str
-    @property
-    def to(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RouteDestination]: ...
-    @property
-    def set_attributes(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
-    @property
-    def remove_attributes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def skip_unhealthy(self) -> global___SkipUnhealthy: ...
+    TO_FIELD_NUMBER: _builtins.int
+    STRATEGY_FIELD_NUMBER: _builtins.int
+    SET_ATTRIBUTES_FIELD_NUMBER: _builtins.int
+    REMOVE_ATTRIBUTES_FIELD_NUMBER: _builtins.int
+    ORDERING_KEY_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    SKIP_UNHEALTHY_FIELD_NUMBER: _builtins.int
+    strategy: Global___RouteStrategy.ValueType
+    ordering_key: _builtins.str
+    data: _builtins.str
+    @_builtins.property
+    def to(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteDestination]: ...
+    @_builtins.property
+    def set_attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def remove_attributes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def skip_unhealthy(self) -> Global___SkipUnhealthy: ...
     def __init__(
         self,
         *,
-        to: collections.abc.Iterable[global___RouteDestination] | None = ...,
-        strategy: global___RouteStrategy.ValueType = ...,
-        set_attributes: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        remove_attributes: collections.abc.Iterable[builtins.str] | None = ...,
-        ordering_key: builtins.str = ...,
-        data: builtins.str = ...,
-        skip_unhealthy: global___SkipUnhealthy | None = ...,
+        to: _abc.Iterable[Global___RouteDestination] | None = ...,
+        strategy: Global___RouteStrategy.ValueType = ...,
+        set_attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        remove_attributes: _abc.Iterable[_builtins.str] | None = ...,
+        ordering_key: _builtins.str = ...,
+        data: _builtins.str = ...,
+        skip_unhealthy: Global___SkipUnhealthy | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["skip_unhealthy", b"skip_unhealthy"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["data", b"data", "ordering_key", b"ordering_key", "remove_attributes", b"remove_attributes", "set_attributes", b"set_attributes", "skip_unhealthy", b"skip_unhealthy", "strategy", b"strategy", "to", b"to"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["skip_unhealthy", b"skip_unhealthy"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "ordering_key", b"ordering_key", "remove_attributes", b"remove_attributes", "set_attributes", b"set_attributes", "skip_unhealthy", b"skip_unhealthy", "strategy", b"strategy", "to", b"to"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Route = Route
+Global___Route: _TypeAlias = Route  # noqa: Y015
 
-@typing.final
-class SkipUnhealthy(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SkipUnhealthy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MAX_BACKLOG_AGE_FIELD_NUMBER: builtins.int
-    @property
-    def max_backlog_age(self) -> google.protobuf.duration_pb2.Duration: ...
+    MAX_BACKLOG_AGE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def max_backlog_age(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        max_backlog_age: google.protobuf.duration_pb2.Duration | None = ...,
+        max_backlog_age: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["max_backlog_age", b"max_backlog_age"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["max_backlog_age", b"max_backlog_age"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["max_backlog_age", b"max_backlog_age"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_backlog_age", b"max_backlog_age"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SkipUnhealthy = SkipUnhealthy
+Global___SkipUnhealthy: _TypeAlias = SkipUnhealthy  # noqa: Y015
 
-@typing.final
-class RouteDestination(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RouteDestination(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    WEIGHT_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    weight: builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    weight: _builtins.int
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        weight: builtins.int = ...,
+        topic: _builtins.str = ...,
+        weight: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["topic", b"topic", "weight", b"weight"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["topic", b"topic", "weight", b"weight"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RouteDestination = RouteDestination
+Global___RouteDestination: _TypeAlias = RouteDestination  # noqa: Y015
 
-@typing.final
-class RetryPolicy(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RetryPolicy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Immediate(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class Immediate(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
         def __init__(
             self,
         ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class Fixed(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class Fixed(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        PAUSE_FIELD_NUMBER: builtins.int
-        @property
-        def pause(self) -> google.protobuf.duration_pb2.Duration: ...
-        def __init__(
-            self,
-            *,
-            pause: google.protobuf.duration_pb2.Duration | None = ...,
-        ) -> None: ...
-        def HasField(self, field_name: typing.Literal["pause", b"pause"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["pause", b"pause"]) -> None: ...
-
-    @typing.final
-    class Linear(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-        FIRST_FIELD_NUMBER: builtins.int
-        STEP_FIELD_NUMBER: builtins.int
-        MAXIMUM_FIELD_NUMBER: builtins.int
-        @property
-        def first(self) -> google.protobuf.duration_pb2.Duration: ...
-        @property
-        def step(self) -> google.protobuf.duration_pb2.Duration: ...
-        @property
-        def maximum(self) -> google.protobuf.duration_pb2.Duration: ...
-        def __init__(
-            self,
-            *,
-            first: google.protobuf.duration_pb2.Duration | None = ...,
-            step: google.protobuf.duration_pb2.Duration | None = ...,
-            maximum: google.protobuf.duration_pb2.Duration | None = ...,
-        ) -> None: ...
-        def HasField(self, field_name: typing.Literal["first", b"first", "maximum", b"maximum", "step", b"step"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["first", b"first", "maximum", b"maximum", "step", b"step"]) -> None: ...
-
-    @typing.final
-    class Exponential(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-        MINIMUM_FIELD_NUMBER: builtins.int
-        MAXIMUM_FIELD_NUMBER: builtins.int
-        JITTER_PERCENT_FIELD_NUMBER: builtins.int
-        jitter_percent: builtins.int
-        @property
-        def minimum(self) -> google.protobuf.duration_pb2.Duration: ...
-        @property
-        def maximum(self) -> google.protobuf.duration_pb2.Duration: ...
+        PAUSE_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def pause(self) -> _duration_pb2.Duration: ...
         def __init__(
             self,
             *,
-            minimum: google.protobuf.duration_pb2.Duration | None = ...,
-            maximum: google.protobuf.duration_pb2.Duration | None = ...,
-            jitter_percent: builtins.int | None = ...,
+            pause: _duration_pb2.Duration | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["_jitter_percent", b"_jitter_percent", "jitter_percent", b"jitter_percent", "maximum", b"maximum", "minimum", b"minimum"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["_jitter_percent", b"_jitter_percent", "jitter_percent", b"jitter_percent", "maximum", b"maximum", "minimum", b"minimum"]) -> None: ...
-        def WhichOneof(self, oneof_group: typing.Literal["_jitter_percent", b"_jitter_percent"]) -> typing.Literal["jitter_percent"] | None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["pause", b"pause"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["pause", b"pause"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class Explicit(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class Linear(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        PAUSES_FIELD_NUMBER: builtins.int
-        @property
-        def pauses(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[google.protobuf.duration_pb2.Duration]: ...
+        FIRST_FIELD_NUMBER: _builtins.int
+        STEP_FIELD_NUMBER: _builtins.int
+        MAXIMUM_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def first(self) -> _duration_pb2.Duration: ...
+        @_builtins.property
+        def step(self) -> _duration_pb2.Duration: ...
+        @_builtins.property
+        def maximum(self) -> _duration_pb2.Duration: ...
         def __init__(
             self,
             *,
-            pauses: collections.abc.Iterable[google.protobuf.duration_pb2.Duration] | None = ...,
+            first: _duration_pb2.Duration | None = ...,
+            step: _duration_pb2.Duration | None = ...,
+            maximum: _duration_pb2.Duration | None = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["pauses", b"pauses"]) -> None: ...
-
-    IMMEDIATE_FIELD_NUMBER: builtins.int
-    FIXED_FIELD_NUMBER: builtins.int
-    LINEAR_FIELD_NUMBER: builtins.int
-    EXPONENTIAL_FIELD_NUMBER: builtins.int
-    EXPLICIT_FIELD_NUMBER: builtins.int
-    @property
-    def immediate(self) -> global___RetryPolicy.Immediate: ...
-    @property
-    def fixed(self) -> global___RetryPolicy.Fixed: ...
-    @property
-    def linear(self) -> global___RetryPolicy.Linear: ...
-    @property
-    def exponential(self) -> global___RetryPolicy.Exponential: ...
-    @property
-    def explicit(self) -> global___RetryPolicy.Explicit: ...
-    def __init__(
-        self,
-        *,
-        immediate: global___RetryPolicy.Immediate | None = ...,
-        fixed: global___RetryPolicy.Fixed | None = ...,
-        linear: global___RetryPolicy.Linear | None = ...,
-        exponential: global___RetryPolicy.Exponential | None = ...,
-        explicit: global___RetryPolicy.Explicit | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["backoff", b"backoff", "explicit", b"explicit", "exponential", b"exponential", "fixed", b"fixed", "immediate", b"immediate", "linear", b"linear"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["backoff", b"backoff", "explicit", b"explicit", "exponential", b"exponential", "fixed", b"fixed", "immediate", b"immediate", "linear", b"linear"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["backoff", b"backoff"]) -> typing.Literal["immediate", "fixed", "linear", "exponential", "explicit"] | None: ...
-
-global___RetryPolicy = RetryPolicy
-
-@typing.final
-class DeadLetterPolicy(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    TOPIC_FIELD_NUMBER: builtins.int
-    MAX_DELIVERY_ATTEMPTS_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    max_delivery_attempts: builtins.int
-    def __init__(
-        self,
-        *,
-        topic: builtins.str = ...,
-        max_delivery_attempts: builtins.int | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_max_delivery_attempts", b"_max_delivery_attempts", "max_delivery_attempts", b"max_delivery_attempts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_max_delivery_attempts", b"_max_delivery_attempts", "max_delivery_attempts", b"max_delivery_attempts", "topic", b"topic"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_max_delivery_attempts", b"_max_delivery_attempts"]) -> typing.Literal["max_delivery_attempts"] | None: ...
-
-global___DeadLetterPolicy = DeadLetterPolicy
-
-@typing.final
-class SubscriptionPartitionStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    PARTITION_FIELD_NUMBER: builtins.int
-    BACKLOG_MESSAGES_FIELD_NUMBER: builtins.int
-    OLDEST_UNACKNOWLEDGED_AGE_FIELD_NUMBER: builtins.int
-    IN_FLIGHT_MESSAGES_FIELD_NUMBER: builtins.int
-    DELAYED_MESSAGES_FIELD_NUMBER: builtins.int
-    ACKNOWLEDGED_TOTAL_FIELD_NUMBER: builtins.int
-    REDELIVERED_TOTAL_FIELD_NUMBER: builtins.int
-    DEAD_LETTERED_TOTAL_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_FIELD_NUMBER: builtins.int
-    LOST_TOTAL_FIELD_NUMBER: builtins.int
-    DEAD_LETTERS_WAITING_FIELD_NUMBER: builtins.int
-    SUBSCRIBERS_FIELD_NUMBER: builtins.int
-    ATTEMPTS_FIELD_NUMBER: builtins.int
-    DEPTHS_FIELD_NUMBER: builtins.int
-    DEPTHS_PARTIAL_FIELD_NUMBER: builtins.int
-    POSITION_OFFSET_FIELD_NUMBER: builtins.int
-    END_OFFSET_FIELD_NUMBER: builtins.int
-    CONSUMERS_FIELD_NUMBER: builtins.int
-    CONSUMER_COUNT_FIELD_NUMBER: builtins.int
-    BREAKER_STATE_FIELD_NUMBER: builtins.int
-    BREAKER_OPEN_TIME_FIELD_NUMBER: builtins.int
-    LAST_ERROR_FIELD_NUMBER: builtins.int
-    FILTERED_TOTAL_FIELD_NUMBER: builtins.int
-    FAILED_TOTAL_FIELD_NUMBER: builtins.int
-    EXPIRED_TOTAL_FIELD_NUMBER: builtins.int
-    ACCURACY_FIELD_NUMBER: builtins.int
-    REACHED_LIMIT_FIELD_NUMBER: builtins.int
-    RECENTLY_LOST_MESSAGES_FIELD_NUMBER: builtins.int
-    CAUGHT_UP_IN_FIELD_NUMBER: builtins.int
-    LOSES_MESSAGES_IN_FIELD_NUMBER: builtins.int
-    CANCELLED_TOTAL_FIELD_NUMBER: builtins.int
-    LOWEST_OWED_OFFSET_FIELD_NUMBER: builtins.int
-    HAS_NATIVE_CONSUMERS_FIELD_NUMBER: builtins.int
-    partition: builtins.int
-    backlog_messages: builtins.int
-    in_flight_messages: builtins.int
-    delayed_messages: builtins.int
-    acknowledged_total: builtins.int
-    redelivered_total: builtins.int
-    dead_lettered_total: builtins.int
-    unavailable: builtins.bool
-    lost_total: builtins.int
-    dead_letters_waiting: builtins.int
-    subscribers: builtins.int
-    depths_partial: builtins.bool
-    position_offset: builtins.int
-    end_offset: builtins.int
-    consumer_count: builtins.int
-    breaker_state: global___BreakerState.ValueType
-    last_error: builtins.str
-    filtered_total: builtins.int
-    failed_total: builtins.int
-    expired_total: builtins.int
-    accuracy: quorate.v1.forecast_pb2.Accuracy.ValueType
-    recently_lost_messages: builtins.int
-    cancelled_total: builtins.int
-    lowest_owed_offset: builtins.int
-    has_native_consumers: builtins.bool
-    @property
-    def oldest_unacknowledged_age(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def attempts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AttemptsBucket]: ...
-    @property
-    def depths(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PriorityDepth]: ...
-    @property
-    def consumers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Consumer]: ...
-    @property
-    def breaker_open_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    @property
-    def reached_limit(self) -> quorate.v1.forecast_pb2.ReachedLimit: ...
-    @property
-    def caught_up_in(self) -> quorate.v1.forecast_pb2.Forecast: ...
-    @property
-    def loses_messages_in(self) -> quorate.v1.forecast_pb2.Forecast: ...
-    def __init__(
-        self,
-        *,
-        partition: builtins.int = ...,
-        backlog_messages: builtins.int = ...,
-        oldest_unacknowledged_age: google.protobuf.duration_pb2.Duration | None = ...,
-        in_flight_messages: builtins.int = ...,
-        delayed_messages: builtins.int = ...,
-        acknowledged_total: builtins.int = ...,
-        redelivered_total: builtins.int = ...,
-        dead_lettered_total: builtins.int = ...,
-        unavailable: builtins.bool = ...,
-        lost_total: builtins.int = ...,
-        dead_letters_waiting: builtins.int = ...,
-        subscribers: builtins.int = ...,
-        attempts: collections.abc.Iterable[global___AttemptsBucket] | None = ...,
-        depths: collections.abc.Iterable[global___PriorityDepth] | None = ...,
-        depths_partial: builtins.bool = ...,
-        position_offset: builtins.int | None = ...,
-        end_offset: builtins.int = ...,
-        consumers: collections.abc.Iterable[global___Consumer] | None = ...,
-        consumer_count: builtins.int = ...,
-        breaker_state: global___BreakerState.ValueType = ...,
-        breaker_open_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        last_error: builtins.str = ...,
-        filtered_total: builtins.int = ...,
-        failed_total: builtins.int = ...,
-        expired_total: builtins.int = ...,
-        accuracy: quorate.v1.forecast_pb2.Accuracy.ValueType = ...,
-        reached_limit: quorate.v1.forecast_pb2.ReachedLimit | None = ...,
-        recently_lost_messages: builtins.int = ...,
-        caught_up_in: quorate.v1.forecast_pb2.Forecast | None = ...,
-        loses_messages_in: quorate.v1.forecast_pb2.Forecast | None = ...,
-        cancelled_total: builtins.int = ...,
-        lowest_owed_offset: builtins.int | None = ...,
-        has_native_consumers: builtins.bool = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "breaker_open_time", b"breaker_open_time", "caught_up_in", b"caught_up_in", "loses_messages_in", b"loses_messages_in", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "position_offset", b"position_offset", "reached_limit", b"reached_limit"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "accuracy", b"accuracy", "acknowledged_total", b"acknowledged_total", "attempts", b"attempts", "backlog_messages", b"backlog_messages", "breaker_open_time", b"breaker_open_time", "breaker_state", b"breaker_state", "cancelled_total", b"cancelled_total", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters_waiting", b"dead_letters_waiting", "delayed_messages", b"delayed_messages", "depths", b"depths", "depths_partial", b"depths_partial", "end_offset", b"end_offset", "expired_total", b"expired_total", "failed_total", b"failed_total", "filtered_total", b"filtered_total", "has_native_consumers", b"has_native_consumers", "in_flight_messages", b"in_flight_messages", "last_error", b"last_error", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "partition", b"partition", "position_offset", b"position_offset", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "subscribers", b"subscribers", "unavailable", b"unavailable"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset"]) -> typing.Literal["lowest_owed_offset"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_position_offset", b"_position_offset"]) -> typing.Literal["position_offset"] | None: ...
-
-global___SubscriptionPartitionStatus = SubscriptionPartitionStatus
-
-@typing.final
-class Consumer(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    KIND_FIELD_NUMBER: builtins.int
-    CALLER_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    CONNECT_TIME_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    ACKNOWLEDGED_TOTAL_FIELD_NUMBER: builtins.int
-    FAILED_TOTAL_FIELD_NUMBER: builtins.int
-    ACKNOWLEDGED_PER_SECOND_FIELD_NUMBER: builtins.int
-    IN_FLIGHT_MESSAGES_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    kind: global___ConsumerKind.ValueType
-    caller: builtins.str
-    address: builtins.str
-    node_id: builtins.int
-    name: builtins.str
-    acknowledged_total: builtins.int
-    failed_total: builtins.int
-    acknowledged_per_second: builtins.float
-    in_flight_messages: builtins.int
-    state: global___ConsumerState.ValueType
-    @property
-    def connect_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    def __init__(
-        self,
-        *,
-        kind: global___ConsumerKind.ValueType = ...,
-        caller: builtins.str = ...,
-        address: builtins.str = ...,
-        node_id: builtins.int = ...,
-        connect_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        name: builtins.str = ...,
-        acknowledged_total: builtins.int = ...,
-        failed_total: builtins.int = ...,
-        acknowledged_per_second: builtins.float = ...,
-        in_flight_messages: builtins.int = ...,
-        state: global___ConsumerState.ValueType = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["connect_time", b"connect_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["acknowledged_per_second", b"acknowledged_per_second", "acknowledged_total", b"acknowledged_total", "address", b"address", "caller", b"caller", "connect_time", b"connect_time", "failed_total", b"failed_total", "in_flight_messages", b"in_flight_messages", "kind", b"kind", "name", b"name", "node_id", b"node_id", "state", b"state"]) -> None: ...
-
-global___Consumer = Consumer
-
-@typing.final
-class PriorityDepth(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    PRIORITY_FIELD_NUMBER: builtins.int
-    READY_FIELD_NUMBER: builtins.int
-    WAITING_FIELD_NUMBER: builtins.int
-    priority: builtins.int
-    ready: builtins.int
-    waiting: builtins.int
-    def __init__(
-        self,
-        *,
-        priority: builtins.int = ...,
-        ready: builtins.int = ...,
-        waiting: builtins.int = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["priority", b"priority", "ready", b"ready", "waiting", b"waiting"]) -> None: ...
-
-global___PriorityDepth = PriorityDepth
-
-@typing.final
-class AttemptsBucket(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    ATTEMPTS_MAX_FIELD_NUMBER: builtins.int
-    MESSAGES_FIELD_NUMBER: builtins.int
-    attempts_max: builtins.int
-    messages: builtins.int
-    def __init__(
-        self,
-        *,
-        attempts_max: builtins.int = ...,
-        messages: builtins.int = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["attempts_max", b"attempts_max", "messages", b"messages"]) -> None: ...
-
-global___AttemptsBucket = AttemptsBucket
-
-@typing.final
-class CreateSubscriptionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    START_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    request_id: builtins.str
-    @property
-    def subscription(self) -> global___Subscription: ...
-    @property
-    def start(self) -> quorate.v1.reader_pb2.Position: ...
-    def __init__(
-        self,
-        *,
-        subscription: global___Subscription | None = ...,
-        start: quorate.v1.reader_pb2.Position | None = ...,
-        request_id: builtins.str = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["start", b"start", "subscription", b"subscription"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["request_id", b"request_id", "start", b"start", "subscription", b"subscription"]) -> None: ...
-
-global___CreateSubscriptionRequest = CreateSubscriptionRequest
-
-@typing.final
-class CreateSubscriptionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    @property
-    def subscription(self) -> global___Subscription: ...
-    def __init__(
-        self,
-        *,
-        subscription: global___Subscription | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["subscription", b"subscription"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["subscription", b"subscription"]) -> None: ...
-
-global___CreateSubscriptionResponse = CreateSubscriptionResponse
-
-@typing.final
-class GetSubscriptionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: builtins.int
-    WITHOUT_STATUS_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    without_status: builtins.bool
-    def __init__(
-        self,
-        *,
-        name: builtins.str = ...,
-        without_status: builtins.bool = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "without_status", b"without_status"]) -> None: ...
-
-global___GetSubscriptionRequest = GetSubscriptionRequest
-
-@typing.final
-class GetSubscriptionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    @property
-    def subscription(self) -> global___Subscription: ...
-    def __init__(
-        self,
-        *,
-        subscription: global___Subscription | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["subscription", b"subscription"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["subscription", b"subscription"]) -> None: ...
-
-global___GetSubscriptionResponse = GetSubscriptionResponse
-
-@typing.final
-class ListSubscriptionsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    TOPIC_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    page_size: builtins.int
-    page_token: builtins.str
-    def __init__(
-        self,
-        *,
-        topic: builtins.str = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "topic", b"topic"]) -> None: ...
-
-global___ListSubscriptionsRequest = ListSubscriptionsRequest
-
-@typing.final
-class ListSubscriptionsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    SUBSCRIPTIONS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
-    @property
-    def subscriptions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Subscription]: ...
-    def __init__(
-        self,
-        *,
-        subscriptions: collections.abc.Iterable[global___Subscription] | None = ...,
-        next_page_token: builtins.str = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "subscriptions", b"subscriptions"]) -> None: ...
-
-global___ListSubscriptionsResponse = ListSubscriptionsResponse
-
-@typing.final
-class UpdateSubscriptionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    UPDATE_MASK_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    ADOPT_FIELD_NUMBER: builtins.int
-    request_id: builtins.str
-    adopt: builtins.bool
-    @property
-    def subscription(self) -> global___Subscription: ...
-    @property
-    def update_mask(self) -> google.protobuf.field_mask_pb2.FieldMask: ...
-    def __init__(
-        self,
-        *,
-        subscription: global___Subscription | None = ...,
-        update_mask: google.protobuf.field_mask_pb2.FieldMask | None = ...,
-        request_id: builtins.str = ...,
-        adopt: builtins.bool = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["subscription", b"subscription", "update_mask", b"update_mask"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["adopt", b"adopt", "request_id", b"request_id", "subscription", b"subscription", "update_mask", b"update_mask"]) -> None: ...
-
-global___UpdateSubscriptionRequest = UpdateSubscriptionRequest
-
-@typing.final
-class UpdateSubscriptionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    @property
-    def subscription(self) -> global___Subscription: ...
-    def __init__(
-        self,
-        *,
-        subscription: global___Subscription | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["subscription", b"subscription"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["subscription", b"subscription"]) -> None: ...
-
-global___UpdateSubscriptionResponse = UpdateSubscriptionResponse
-
-@typing.final
-class DeleteSubscriptionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    request_id: builtins.str
-    def __init__(
-        self,
-        *,
-        name: builtins.str = ...,
-        request_id: builtins.str = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "request_id", b"request_id"]) -> None: ...
-
-global___DeleteSubscriptionRequest = DeleteSubscriptionRequest
-
-@typing.final
-class DeleteSubscriptionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-
-global___DeleteSubscriptionResponse = DeleteSubscriptionResponse
-
-@typing.final
-class PauseSubscriptionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    request_id: builtins.str
-    def __init__(
-        self,
-        *,
-        name: builtins.str = ...,
-        request_id: builtins.str = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "request_id", b"request_id"]) -> None: ...
-
-global___PauseSubscriptionRequest = PauseSubscriptionRequest
-
-@typing.final
-class PauseSubscriptionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    @property
-    def subscription(self) -> global___Subscription: ...
-    def __init__(
-        self,
-        *,
-        subscription: global___Subscription | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["subscription", b"subscription"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["subscription", b"subscription"]) -> None: ...
-
-global___PauseSubscriptionResponse = PauseSubscriptionResponse
-
-@typing.final
-class ResumeSubscriptionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    request_id: builtins.str
-    def __init__(
-        self,
-        *,
-        name: builtins.str = ...,
-        request_id: builtins.str = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "request_id", b"request_id"]) -> None: ...
-
-global___ResumeSubscriptionRequest = ResumeSubscriptionRequest
-
-@typing.final
-class ResumeSubscriptionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    @property
-    def subscription(self) -> global___Subscription: ...
-    def __init__(
-        self,
-        *,
-        subscription: global___Subscription | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["subscription", b"subscription"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["subscription", b"subscription"]) -> None: ...
-
-global___ResumeSubscriptionResponse = ResumeSubscriptionResponse
-
-@typing.final
-class RedriveDeadLettersRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: builtins.int
-    FILTER_FIELD_NUMBER: builtins.int
-    MESSAGE_ID_FIELD_NUMBER: builtins.int
-    MAX_MESSAGES_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    filter: builtins.str
-    message_id: builtins.str
-    max_messages: builtins.int
-    page_token: builtins.str
-    def __init__(
-        self,
-        *,
-        name: builtins.str = ...,
-        filter: builtins.str = ...,
-        message_id: builtins.str = ...,
-        max_messages: builtins.int = ...,
-        page_token: builtins.str = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["filter", b"filter", "max_messages", b"max_messages", "message_id", b"message_id", "name", b"name", "page_token", b"page_token"]) -> None: ...
-
-global___RedriveDeadLettersRequest = RedriveDeadLettersRequest
-
-@typing.final
-class RedriveDeadLettersResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    REDRIVEN_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    BACKLOG_FULL_FIELD_NUMBER: builtins.int
-    redriven: builtins.int
-    unavailable: builtins.int
-    next_page_token: builtins.str
-    backlog_full: builtins.bool
-    def __init__(
-        self,
-        *,
-        redriven: builtins.int = ...,
-        unavailable: builtins.int = ...,
-        next_page_token: builtins.str = ...,
-        backlog_full: builtins.bool = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["backlog_full", b"backlog_full", "next_page_token", b"next_page_token", "redriven", b"redriven", "unavailable", b"unavailable"]) -> None: ...
-
-global___RedriveDeadLettersResponse = RedriveDeadLettersResponse
-
-@typing.final
-class SeekSubscriptionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: builtins.int
-    POSITION_FIELD_NUMBER: builtins.int
-    PARTITIONS_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    SNAPSHOT_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    request_id: builtins.str
-    snapshot: builtins.bytes
-    @property
-    def position(self) -> quorate.v1.reader_pb2.Position: ...
-    @property
-    def partitions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[quorate.v1.reader_pb2.PartitionPosition]: ...
-    def __init__(
-        self,
-        *,
-        name: builtins.str = ...,
-        position: quorate.v1.reader_pb2.Position | None = ...,
-        partitions: collections.abc.Iterable[quorate.v1.reader_pb2.PartitionPosition] | None = ...,
-        request_id: builtins.str = ...,
-        snapshot: builtins.bytes = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["position", b"position"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "partitions", b"partitions", "position", b"position", "request_id", b"request_id", "snapshot", b"snapshot"]) -> None: ...
-
-global___SeekSubscriptionRequest = SeekSubscriptionRequest
-
-@typing.final
-class SeekSubscriptionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    PARTITIONS_FIELD_NUMBER: builtins.int
-    @property
-    def partitions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SeekedPartition]: ...
-    def __init__(
-        self,
-        *,
-        partitions: collections.abc.Iterable[global___SeekedPartition] | None = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["partitions", b"partitions"]) -> None: ...
-
-global___SeekSubscriptionResponse = SeekSubscriptionResponse
-
-@typing.final
-class SeekedPartition(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    PARTITION_FIELD_NUMBER: builtins.int
-    OFFSET_FIELD_NUMBER: builtins.int
-    partition: builtins.int
-    offset: builtins.int
-    def __init__(
-        self,
-        *,
-        partition: builtins.int = ...,
-        offset: builtins.int = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["offset", b"offset", "partition", b"partition"]) -> None: ...
-
-global___SeekedPartition = SeekedPartition
-
-@typing.final
-class SnapshotSubscriptionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    def __init__(
-        self,
-        *,
-        name: builtins.str = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
-
-global___SnapshotSubscriptionRequest = SnapshotSubscriptionRequest
-
-@typing.final
-class SnapshotSubscriptionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    SNAPSHOT_FIELD_NUMBER: builtins.int
-    snapshot: builtins.bytes
-    def __init__(
-        self,
-        *,
-        snapshot: builtins.bytes = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["snapshot", b"snapshot"]) -> None: ...
-
-global___SnapshotSubscriptionResponse = SnapshotSubscriptionResponse
-
-@typing.final
-class TestFilterRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    TOPIC_FIELD_NUMBER: builtins.int
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    FILTER_FIELD_NUMBER: builtins.int
-    LAST_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    subscription: builtins.str
-    filter: builtins.str
-    last: builtins.int
-    def __init__(
-        self,
-        *,
-        topic: builtins.str = ...,
-        subscription: builtins.str = ...,
-        filter: builtins.str = ...,
-        last: builtins.int = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["source", b"source", "subscription", b"subscription", "topic", b"topic"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["filter", b"filter", "last", b"last", "source", b"source", "subscription", b"subscription", "topic", b"topic"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["source", b"source"]) -> typing.Literal["topic", "subscription"] | None: ...
-
-global___TestFilterRequest = TestFilterRequest
-
-@typing.final
-class TestFilterResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    TESTED_FIELD_NUMBER: builtins.int
-    MATCHED_FIELD_NUMBER: builtins.int
-    FAILED_FIELD_NUMBER: builtins.int
-    MATCHES_FIELD_NUMBER: builtins.int
-    FAILURE_FIELD_NUMBER: builtins.int
-    tested: builtins.int
-    matched: builtins.int
-    failed: builtins.int
-    @property
-    def matches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[quorate.v1.message_pb2.ReceivedMessage]: ...
-    @property
-    def failure(self) -> global___FilterFailure: ...
-    def __init__(
-        self,
-        *,
-        tested: builtins.int = ...,
-        matched: builtins.int = ...,
-        failed: builtins.int = ...,
-        matches: collections.abc.Iterable[quorate.v1.message_pb2.ReceivedMessage] | None = ...,
-        failure: global___FilterFailure | None = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["failure", b"failure"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["failed", b"failed", "failure", b"failure", "matched", b"matched", "matches", b"matches", "tested", b"tested"]) -> None: ...
-
-global___TestFilterResponse = TestFilterResponse
-
-@typing.final
-class FilterFailure(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    MESSAGE_ID_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    message_id: builtins.str
-    error: builtins.str
-    def __init__(
-        self,
-        *,
-        message_id: builtins.str = ...,
-        error: builtins.str = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "message_id", b"message_id"]) -> None: ...
-
-global___FilterFailure = FilterFailure
-
-@typing.final
-class TestRouteRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    TOPIC_FIELD_NUMBER: builtins.int
-    FILTER_FIELD_NUMBER: builtins.int
-    ROUTE_FIELD_NUMBER: builtins.int
-    LAST_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    filter: builtins.str
-    last: builtins.int
-    @property
-    def route(self) -> global___Route: ...
-    def __init__(
-        self,
-        *,
-        topic: builtins.str = ...,
-        filter: builtins.str = ...,
-        route: global___Route | None = ...,
-        last: builtins.int = ...,
-    ) -> None: ...
-    def HasField(self, field_name: typing.Literal["route", b"route"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["filter", b"filter", "last", b"last", "route", b"route", "topic", b"topic"]) -> None: ...
-
-global___TestRouteRequest = TestRouteRequest
-
-@typing.final
-class TestRouteResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    @typing.final
-    class DestinationsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        _HasFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "maximum", b"maximum", "step", b"step"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "maximum", b"maximum", "step", b"step"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Exponential(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        MINIMUM_FIELD_NUMBER: _builtins.int
+        MAXIMUM_FIELD_NUMBER: _builtins.int
+        JITTER_PERCENT_FIELD_NUMBER: _builtins.int
+        jitter_percent: _builtins.int
+        @_builtins.property
+        def minimum(self) -> _duration_pb2.Duration: ...
+        @_builtins.property
+        def maximum(self) -> _duration_pb2.Duration: ...
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            minimum: _duration_pb2.Duration | None = ...,
+            maximum: _duration_pb2.Duration | None = ...,
+            jitter_percent: _builtins.int | None = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_jitter_percent", b"_jitter_percent", "jitter_percent", b"jitter_percent", "maximum", b"maximum", "minimum", b"minimum"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_jitter_percent", b"_jitter_percent", "jitter_percent", b"jitter_percent", "maximum", b"maximum", "minimum", b"minimum"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__jitter_percent: _TypeAlias = _typing.Literal["jitter_percent"]  # noqa: Y015
+        _WhichOneofArgType__jitter_percent: _TypeAlias = _typing.Literal["_jitter_percent", b"_jitter_percent"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__jitter_percent) -> _WhichOneofReturnType__jitter_percent | None: ...
 
-    TESTED_FIELD_NUMBER: builtins.int
-    ROUTED_FIELD_NUMBER: builtins.int
-    FAILED_FIELD_NUMBER: builtins.int
-    DESTINATIONS_FIELD_NUMBER: builtins.int
-    SAMPLES_FIELD_NUMBER: builtins.int
-    FAILURE_FIELD_NUMBER: builtins.int
-    tested: builtins.int
-    routed: builtins.int
-    failed: builtins.int
-    @property
-    def destinations(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
-    @property
-    def samples(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RoutedMessage]: ...
-    @property
-    def failure(self) -> global___FilterFailure: ...
+    @_typing.final
+    class Explicit(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        PAUSES_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def pauses(self) -> _containers.RepeatedCompositeFieldContainer[_duration_pb2.Duration]: ...
+        def __init__(
+            self,
+            *,
+            pauses: _abc.Iterable[_duration_pb2.Duration] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["pauses", b"pauses"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    IMMEDIATE_FIELD_NUMBER: _builtins.int
+    FIXED_FIELD_NUMBER: _builtins.int
+    LINEAR_FIELD_NUMBER: _builtins.int
+    EXPONENTIAL_FIELD_NUMBER: _builtins.int
+    EXPLICIT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def immediate(self) -> Global___RetryPolicy.Immediate: ...
+    @_builtins.property
+    def fixed(self) -> Global___RetryPolicy.Fixed: ...
+    @_builtins.property
+    def linear(self) -> Global___RetryPolicy.Linear: ...
+    @_builtins.property
+    def exponential(self) -> Global___RetryPolicy.Exponential: ...
+    @_builtins.property
+    def explicit(self) -> Global___RetryPolicy.Explicit: ...
     def __init__(
         self,
         *,
-        tested: builtins.int = ...,
-        routed: builtins.int = ...,
-        failed: builtins.int = ...,
-        destinations: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        samples: collections.abc.Iterable[global___RoutedMessage] | None = ...,
-        failure: global___FilterFailure | None = ...,
+        immediate: Global___RetryPolicy.Immediate | None = ...,
+        fixed: Global___RetryPolicy.Fixed | None = ...,
+        linear: Global___RetryPolicy.Linear | None = ...,
+        exponential: Global___RetryPolicy.Exponential | None = ...,
+        explicit: Global___RetryPolicy.Explicit | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["failure", b"failure"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["destinations", b"destinations", "failed", b"failed", "failure", b"failure", "routed", b"routed", "samples", b"samples", "tested", b"tested"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backoff", b"backoff", "explicit", b"explicit", "exponential", b"exponential", "fixed", b"fixed", "immediate", b"immediate", "linear", b"linear"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backoff", b"backoff", "explicit", b"explicit", "exponential", b"exponential", "fixed", b"fixed", "immediate", b"immediate", "linear", b"linear"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_backoff: _TypeAlias = _typing.Literal["immediate", "fixed", "linear", "exponential", "explicit"]  # noqa: Y015
+    _WhichOneofArgType_backoff: _TypeAlias = _typing.Literal["backoff", b"backoff"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_backoff) -> _WhichOneofReturnType_backoff | None: ...
 
-global___TestRouteResponse = TestRouteResponse
+Global___RetryPolicy: _TypeAlias = RetryPolicy  # noqa: Y015
 
-@typing.final
-class RoutedMessage(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeadLetterPolicy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGE_FIELD_NUMBER: builtins.int
-    TO_FIELD_NUMBER: builtins.int
-    @property
-    def message(self) -> quorate.v1.message_pb2.ReceivedMessage: ...
-    @property
-    def to(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    MAX_DELIVERY_ATTEMPTS_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    max_delivery_attempts: _builtins.int
     def __init__(
         self,
         *,
-        message: quorate.v1.message_pb2.ReceivedMessage | None = ...,
-        to: collections.abc.Iterable[builtins.str] | None = ...,
+        topic: _builtins.str = ...,
+        max_delivery_attempts: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["message", b"message"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["message", b"message", "to", b"to"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_max_delivery_attempts", b"_max_delivery_attempts", "max_delivery_attempts", b"max_delivery_attempts"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_delivery_attempts", b"_max_delivery_attempts", "max_delivery_attempts", b"max_delivery_attempts", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__max_delivery_attempts: _TypeAlias = _typing.Literal["max_delivery_attempts"]  # noqa: Y015
+    _WhichOneofArgType__max_delivery_attempts: _TypeAlias = _typing.Literal["_max_delivery_attempts", b"_max_delivery_attempts"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_delivery_attempts) -> _WhichOneofReturnType__max_delivery_attempts | None: ...
 
-global___RoutedMessage = RoutedMessage
+Global___DeadLetterPolicy: _TypeAlias = DeadLetterPolicy  # noqa: Y015
+
+@_typing.final
+class SubscriptionPartitionStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    BACKLOG_MESSAGES_FIELD_NUMBER: _builtins.int
+    OLDEST_UNACKNOWLEDGED_AGE_FIELD_NUMBER: _builtins.int
+    IN_FLIGHT_MESSAGES_FIELD_NUMBER: _builtins.int
+    DELAYED_MESSAGES_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_TOTAL_FIELD_NUMBER: _builtins.int
+    REDELIVERED_TOTAL_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERED_TOTAL_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_FIELD_NUMBER: _builtins.int
+    LOST_TOTAL_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERS_WAITING_FIELD_NUMBER: _builtins.int
+    SUBSCRIBERS_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    DEPTHS_FIELD_NUMBER: _builtins.int
+    DEPTHS_PARTIAL_FIELD_NUMBER: _builtins.int
+    POSITION_OFFSET_FIELD_NUMBER: _builtins.int
+    END_OFFSET_FIELD_NUMBER: _builtins.int
+    CONSUMERS_FIELD_NUMBER: _builtins.int
+    CONSUMER_COUNT_FIELD_NUMBER: _builtins.int
+    BREAKER_STATE_FIELD_NUMBER: _builtins.int
+    BREAKER_OPEN_TIME_FIELD_NUMBER: _builtins.int
+    LAST_ERROR_FIELD_NUMBER: _builtins.int
+    FILTERED_TOTAL_FIELD_NUMBER: _builtins.int
+    FAILED_TOTAL_FIELD_NUMBER: _builtins.int
+    EXPIRED_TOTAL_FIELD_NUMBER: _builtins.int
+    ACCURACY_FIELD_NUMBER: _builtins.int
+    REACHED_LIMIT_FIELD_NUMBER: _builtins.int
+    RECENTLY_LOST_MESSAGES_FIELD_NUMBER: _builtins.int
+    CAUGHT_UP_IN_FIELD_NUMBER: _builtins.int
+    LOSES_MESSAGES_IN_FIELD_NUMBER: _builtins.int
+    CANCELLED_TOTAL_FIELD_NUMBER: _builtins.int
+    LOWEST_OWED_OFFSET_FIELD_NUMBER: _builtins.int
+    HAS_NATIVE_CONSUMERS_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    backlog_messages: _builtins.int
+    in_flight_messages: _builtins.int
+    delayed_messages: _builtins.int
+    acknowledged_total: _builtins.int
+    redelivered_total: _builtins.int
+    dead_lettered_total: _builtins.int
+    unavailable: _builtins.bool
+    lost_total: _builtins.int
+    dead_letters_waiting: _builtins.int
+    subscribers: _builtins.int
+    depths_partial: _builtins.bool
+    position_offset: _builtins.int
+    end_offset: _builtins.int
+    consumer_count: _builtins.int
+    breaker_state: Global___BreakerState.ValueType
+    last_error: _builtins.str
+    filtered_total: _builtins.int
+    failed_total: _builtins.int
+    expired_total: _builtins.int
+    accuracy: _forecast_pb2.Accuracy.ValueType
+    recently_lost_messages: _builtins.int
+    cancelled_total: _builtins.int
+    lowest_owed_offset: _builtins.int
+    has_native_consumers: _builtins.bool
+    @_builtins.property
+    def oldest_unacknowledged_age(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptsBucket]: ...
+    @_builtins.property
+    def depths(self) -> _containers.RepeatedCompositeFieldContainer[Global___PriorityDepth]: ...
+    @_builtins.property
+    def consumers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Consumer]: ...
+    @_builtins.property
+    def breaker_open_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def reached_limit(self) -> _forecast_pb2.ReachedLimit: ...
+    @_builtins.property
+    def caught_up_in(self) -> _forecast_pb2.Forecast: ...
+    @_builtins.property
+    def loses_messages_in(self) -> _forecast_pb2.Forecast: ...
+    def __init__(
+        self,
+        *,
+        partition: _builtins.int = ...,
+        backlog_messages: _builtins.int = ...,
+        oldest_unacknowledged_age: _duration_pb2.Duration | None = ...,
+        in_flight_messages: _builtins.int = ...,
+        delayed_messages: _builtins.int = ...,
+        acknowledged_total: _builtins.int = ...,
+        redelivered_total: _builtins.int = ...,
+        dead_lettered_total: _builtins.int = ...,
+        unavailable: _builtins.bool = ...,
+        lost_total: _builtins.int = ...,
+        dead_letters_waiting: _builtins.int = ...,
+        subscribers: _builtins.int = ...,
+        attempts: _abc.Iterable[Global___AttemptsBucket] | None = ...,
+        depths: _abc.Iterable[Global___PriorityDepth] | None = ...,
+        depths_partial: _builtins.bool = ...,
+        position_offset: _builtins.int | None = ...,
+        end_offset: _builtins.int = ...,
+        consumers: _abc.Iterable[Global___Consumer] | None = ...,
+        consumer_count: _builtins.int = ...,
+        breaker_state: Global___BreakerState.ValueType = ...,
+        breaker_open_time: _timestamp_pb2.Timestamp | None = ...,
+        last_error: _builtins.str = ...,
+        filtered_total: _builtins.int = ...,
+        failed_total: _builtins.int = ...,
+        expired_total: _builtins.int = ...,
+        accuracy: _forecast_pb2.Accuracy.ValueType = ...,
+        reached_limit: _forecast_pb2.ReachedLimit | None = ...,
+        recently_lost_messages: _builtins.int = ...,
+        caught_up_in: _forecast_pb2.Forecast | None = ...,
+        loses_messages_in: _forecast_pb2.Forecast | None = ...,
+        cancelled_total: _builtins.int = ...,
+        lowest_owed_offset: _builtins.int | None = ...,
+        has_native_consumers: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "breaker_open_time", b"breaker_open_time", "caught_up_in", b"caught_up_in", "loses_messages_in", b"loses_messages_in", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "position_offset", b"position_offset", "reached_limit", b"reached_limit"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "accuracy", b"accuracy", "acknowledged_total", b"acknowledged_total", "attempts", b"attempts", "backlog_messages", b"backlog_messages", "breaker_open_time", b"breaker_open_time", "breaker_state", b"breaker_state", "cancelled_total", b"cancelled_total", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters_waiting", b"dead_letters_waiting", "delayed_messages", b"delayed_messages", "depths", b"depths", "depths_partial", b"depths_partial", "end_offset", b"end_offset", "expired_total", b"expired_total", "failed_total", b"failed_total", "filtered_total", b"filtered_total", "has_native_consumers", b"has_native_consumers", "in_flight_messages", b"in_flight_messages", "last_error", b"last_error", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "partition", b"partition", "position_offset", b"position_offset", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "subscribers", b"subscribers", "unavailable", b"unavailable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__lowest_owed_offset: _TypeAlias = _typing.Literal["lowest_owed_offset"]  # noqa: Y015
+    _WhichOneofArgType__lowest_owed_offset: _TypeAlias = _typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset"]  # noqa: Y015
+    _WhichOneofReturnType__position_offset: _TypeAlias = _typing.Literal["position_offset"]  # noqa: Y015
+    _WhichOneofArgType__position_offset: _TypeAlias = _typing.Literal["_position_offset", b"_position_offset"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lowest_owed_offset) -> _WhichOneofReturnType__lowest_owed_offset | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__position_offset) -> _WhichOneofReturnType__position_offset | None: ...
+
+Global___SubscriptionPartitionStatus: _TypeAlias = SubscriptionPartitionStatus  # noqa: Y015
+
+@_typing.final
+class Consumer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    CONNECT_TIME_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_TOTAL_FIELD_NUMBER: _builtins.int
+    FAILED_TOTAL_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_PER_SECOND_FIELD_NUMBER: _builtins.int
+    IN_FLIGHT_MESSAGES_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    kind: Global___ConsumerKind.ValueType
+    caller: _builtins.str
+    address: _builtins.str
+    node_id: _builtins.int
+    name: _builtins.str
+    acknowledged_total: _builtins.int
+    failed_total: _builtins.int
+    acknowledged_per_second: _builtins.float
+    in_flight_messages: _builtins.int
+    state: Global___ConsumerState.ValueType
+    @_builtins.property
+    def connect_time(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        kind: Global___ConsumerKind.ValueType = ...,
+        caller: _builtins.str = ...,
+        address: _builtins.str = ...,
+        node_id: _builtins.int = ...,
+        connect_time: _timestamp_pb2.Timestamp | None = ...,
+        name: _builtins.str = ...,
+        acknowledged_total: _builtins.int = ...,
+        failed_total: _builtins.int = ...,
+        acknowledged_per_second: _builtins.float = ...,
+        in_flight_messages: _builtins.int = ...,
+        state: Global___ConsumerState.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["connect_time", b"connect_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_per_second", b"acknowledged_per_second", "acknowledged_total", b"acknowledged_total", "address", b"address", "caller", b"caller", "connect_time", b"connect_time", "failed_total", b"failed_total", "in_flight_messages", b"in_flight_messages", "kind", b"kind", "name", b"name", "node_id", b"node_id", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Consumer: _TypeAlias = Consumer  # noqa: Y015
+
+@_typing.final
+class PriorityDepth(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    priority: _builtins.int
+    ready: _builtins.int
+    waiting: _builtins.int
+    def __init__(
+        self,
+        *,
+        priority: _builtins.int = ...,
+        ready: _builtins.int = ...,
+        waiting: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["priority", b"priority", "ready", b"ready", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PriorityDepth: _TypeAlias = PriorityDepth  # noqa: Y015
+
+@_typing.final
+class AttemptsBucket(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    attempts_max: _builtins.int
+    messages: _builtins.int
+    def __init__(
+        self,
+        *,
+        attempts_max: _builtins.int = ...,
+        messages: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "messages", b"messages"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttemptsBucket: _TypeAlias = AttemptsBucket  # noqa: Y015
+
+@_typing.final
+class CreateSubscriptionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    @_builtins.property
+    def subscription(self) -> Global___Subscription: ...
+    @_builtins.property
+    def start(self) -> _reader_pb2.Position: ...
+    def __init__(
+        self,
+        *,
+        subscription: Global___Subscription | None = ...,
+        start: _reader_pb2.Position | None = ...,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["start", b"start", "subscription", b"subscription"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "start", b"start", "subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreateSubscriptionRequest: _TypeAlias = CreateSubscriptionRequest  # noqa: Y015
+
+@_typing.final
+class CreateSubscriptionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def subscription(self) -> Global___Subscription: ...
+    def __init__(
+        self,
+        *,
+        subscription: Global___Subscription | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["subscription", b"subscription"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreateSubscriptionResponse: _TypeAlias = CreateSubscriptionResponse  # noqa: Y015
+
+@_typing.final
+class GetSubscriptionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    WITHOUT_STATUS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    without_status: _builtins.bool
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        without_status: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "without_status", b"without_status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSubscriptionRequest: _TypeAlias = GetSubscriptionRequest  # noqa: Y015
+
+@_typing.final
+class GetSubscriptionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def subscription(self) -> Global___Subscription: ...
+    def __init__(
+        self,
+        *,
+        subscription: Global___Subscription | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["subscription", b"subscription"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSubscriptionResponse: _TypeAlias = GetSubscriptionResponse  # noqa: Y015
+
+@_typing.final
+class ListSubscriptionsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    page_size: _builtins.int
+    page_token: _builtins.str
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSubscriptionsRequest: _TypeAlias = ListSubscriptionsRequest  # noqa: Y015
+
+@_typing.final
+class ListSubscriptionsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    @_builtins.property
+    def subscriptions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Subscription]: ...
+    def __init__(
+        self,
+        *,
+        subscriptions: _abc.Iterable[Global___Subscription] | None = ...,
+        next_page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "subscriptions", b"subscriptions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSubscriptionsResponse: _TypeAlias = ListSubscriptionsResponse  # noqa: Y015
+
+@_typing.final
+class UpdateSubscriptionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    UPDATE_MASK_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    ADOPT_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    adopt: _builtins.bool
+    @_builtins.property
+    def subscription(self) -> Global___Subscription: ...
+    @_builtins.property
+    def update_mask(self) -> _field_mask_pb2.FieldMask: ...
+    def __init__(
+        self,
+        *,
+        subscription: Global___Subscription | None = ...,
+        update_mask: _field_mask_pb2.FieldMask | None = ...,
+        request_id: _builtins.str = ...,
+        adopt: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["subscription", b"subscription", "update_mask", b"update_mask"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopt", b"adopt", "request_id", b"request_id", "subscription", b"subscription", "update_mask", b"update_mask"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateSubscriptionRequest: _TypeAlias = UpdateSubscriptionRequest  # noqa: Y015
+
+@_typing.final
+class UpdateSubscriptionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def subscription(self) -> Global___Subscription: ...
+    def __init__(
+        self,
+        *,
+        subscription: Global___Subscription | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["subscription", b"subscription"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateSubscriptionResponse: _TypeAlias = UpdateSubscriptionResponse  # noqa: Y015
+
+@_typing.final
+class DeleteSubscriptionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    request_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteSubscriptionRequest: _TypeAlias = DeleteSubscriptionRequest  # noqa: Y015
+
+@_typing.final
+class DeleteSubscriptionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteSubscriptionResponse: _TypeAlias = DeleteSubscriptionResponse  # noqa: Y015
+
+@_typing.final
+class PauseSubscriptionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    request_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PauseSubscriptionRequest: _TypeAlias = PauseSubscriptionRequest  # noqa: Y015
+
+@_typing.final
+class PauseSubscriptionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def subscription(self) -> Global___Subscription: ...
+    def __init__(
+        self,
+        *,
+        subscription: Global___Subscription | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["subscription", b"subscription"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PauseSubscriptionResponse: _TypeAlias = PauseSubscriptionResponse  # noqa: Y015
+
+@_typing.final
+class ResumeSubscriptionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    request_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResumeSubscriptionRequest: _TypeAlias = ResumeSubscriptionRequest  # noqa: Y015
+
+@_typing.final
+class ResumeSubscriptionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def subscription(self) -> Global___Subscription: ...
+    def __init__(
+        self,
+        *,
+        subscription: Global___Subscription | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["subscription", b"subscription"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["subscription", b"subscription"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResumeSubscriptionResponse: _TypeAlias = ResumeSubscriptionResponse  # noqa: Y015
+
+@_typing.final
+class RedriveDeadLettersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    MAX_MESSAGES_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    filter: _builtins.str
+    message_id: _builtins.str
+    max_messages: _builtins.int
+    page_token: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        filter: _builtins.str = ...,
+        message_id: _builtins.str = ...,
+        max_messages: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "max_messages", b"max_messages", "message_id", b"message_id", "name", b"name", "page_token", b"page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RedriveDeadLettersRequest: _TypeAlias = RedriveDeadLettersRequest  # noqa: Y015
+
+@_typing.final
+class RedriveDeadLettersResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REDRIVEN_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    BACKLOG_FULL_FIELD_NUMBER: _builtins.int
+    redriven: _builtins.int
+    unavailable: _builtins.int
+    next_page_token: _builtins.str
+    backlog_full: _builtins.bool
+    def __init__(
+        self,
+        *,
+        redriven: _builtins.int = ...,
+        unavailable: _builtins.int = ...,
+        next_page_token: _builtins.str = ...,
+        backlog_full: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_full", b"backlog_full", "next_page_token", b"next_page_token", "redriven", b"redriven", "unavailable", b"unavailable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RedriveDeadLettersResponse: _TypeAlias = RedriveDeadLettersResponse  # noqa: Y015
+
+@_typing.final
+class SeekSubscriptionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    request_id: _builtins.str
+    snapshot: _builtins.bytes
+    @_builtins.property
+    def position(self) -> _reader_pb2.Position: ...
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedCompositeFieldContainer[_reader_pb2.PartitionPosition]: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        position: _reader_pb2.Position | None = ...,
+        partitions: _abc.Iterable[_reader_pb2.PartitionPosition] | None = ...,
+        request_id: _builtins.str = ...,
+        snapshot: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "partitions", b"partitions", "position", b"position", "request_id", b"request_id", "snapshot", b"snapshot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SeekSubscriptionRequest: _TypeAlias = SeekSubscriptionRequest  # noqa: Y015
+
+@_typing.final
+class SeekSubscriptionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeekedPartition]: ...
+    def __init__(
+        self,
+        *,
+        partitions: _abc.Iterable[Global___SeekedPartition] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["partitions", b"partitions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SeekSubscriptionResponse: _TypeAlias = SeekSubscriptionResponse  # noqa: Y015
+
+@_typing.final
+class SeekedPartition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    offset: _builtins.int
+    def __init__(
+        self,
+        *,
+        partition: _builtins.int = ...,
+        offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "partition", b"partition"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SeekedPartition: _TypeAlias = SeekedPartition  # noqa: Y015
+
+@_typing.final
+class SnapshotSubscriptionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotSubscriptionRequest: _TypeAlias = SnapshotSubscriptionRequest  # noqa: Y015
+
+@_typing.final
+class SnapshotSubscriptionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    snapshot: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        snapshot: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotSubscriptionResponse: _TypeAlias = SnapshotSubscriptionResponse  # noqa: Y015
+
+@_typing.final
+class TestFilterRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    subscription: _builtins.str
+    filter: _builtins.str
+    last: _builtins.int
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        subscription: _builtins.str = ...,
+        filter: _builtins.str = ...,
+        last: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source", "subscription", b"subscription", "topic", b"topic"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "last", b"last", "source", b"source", "subscription", b"subscription", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["topic", "subscription"]  # noqa: Y015
+    _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_source) -> _WhichOneofReturnType_source | None: ...
+
+Global___TestFilterRequest: _TypeAlias = TestFilterRequest  # noqa: Y015
+
+@_typing.final
+class TestFilterResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TESTED_FIELD_NUMBER: _builtins.int
+    MATCHED_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
+    MATCHES_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    tested: _builtins.int
+    matched: _builtins.int
+    failed: _builtins.int
+    @_builtins.property
+    def matches(self) -> _containers.RepeatedCompositeFieldContainer[_message_pb2.ReceivedMessage]: ...
+    @_builtins.property
+    def failure(self) -> Global___FilterFailure: ...
+    def __init__(
+        self,
+        *,
+        tested: _builtins.int = ...,
+        matched: _builtins.int = ...,
+        failed: _builtins.int = ...,
+        matches: _abc.Iterable[_message_pb2.ReceivedMessage] | None = ...,
+        failure: Global___FilterFailure | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "failure", b"failure", "matched", b"matched", "matches", b"matches", "tested", b"tested"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TestFilterResponse: _TypeAlias = TestFilterResponse  # noqa: Y015
+
+@_typing.final
+class FilterFailure(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
+    error: _builtins.str
+    def __init__(
+        self,
+        *,
+        message_id: _builtins.str = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "message_id", b"message_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FilterFailure: _TypeAlias = FilterFailure  # noqa: Y015
+
+@_typing.final
+class TestRouteRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    ROUTE_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    filter: _builtins.str
+    last: _builtins.int
+    @_builtins.property
+    def route(self) -> Global___Route: ...
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        filter: _builtins.str = ...,
+        route: Global___Route | None = ...,
+        last: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["route", b"route"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "last", b"last", "route", b"route", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TestRouteRequest: _TypeAlias = TestRouteRequest  # noqa: Y015
+
+@_typing.final
+class TestRouteResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class DestinationsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    TESTED_FIELD_NUMBER: _builtins.int
+    ROUTED_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
+    DESTINATIONS_FIELD_NUMBER: _builtins.int
+    SAMPLES_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    tested: _builtins.int
+    routed: _builtins.int
+    failed: _builtins.int
+    @_builtins.property
+    def destinations(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    @_builtins.property
+    def samples(self) -> _containers.RepeatedCompositeFieldContainer[Global___RoutedMessage]: ...
+    @_builtins.property
+    def failure(self) -> Global___FilterFailure: ...
+    def __init__(
+        self,
+        *,
+        tested: _builtins.int = ...,
+        routed: _builtins.int = ...,
+        failed: _builtins.int = ...,
+        destinations: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        samples: _abc.Iterable[Global___RoutedMessage] | None = ...,
+        failure: Global___FilterFailure | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations", "failed", b"failed", "failure", b"failure", "routed", b"routed", "samples", b"samples", "tested", b"tested"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TestRouteResponse: _TypeAlias = TestRouteResponse  # noqa: Y015
+
+@_typing.final
+class RoutedMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    TO_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def message(self) -> _message_pb2.ReceivedMessage: ...
+    @_builtins.property
+    def to(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        message: _message_pb2.ReceivedMessage | None = ...,
+        to: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "to", b"to"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RoutedMessage: _TypeAlias = RoutedMessage  # noqa: Y015

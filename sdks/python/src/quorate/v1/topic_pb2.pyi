@@ -3,662 +3,761 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.field_mask_pb2
-import google.protobuf.internal.containers
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import quorate.v1.schema_pb2
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import field_mask_pb2 as _field_mask_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from quorate.v1 import schema_pb2 as _schema_pb2
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class Topic(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-    @typing.final
-    class LabelsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Topic(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class KafkaSettingsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class KafkaSettingsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class SetKafkaSettingsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class SetKafkaSettingsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class IneffectiveKafkaSettingsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class IneffectiveKafkaSettingsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    NAME_FIELD_NUMBER: builtins.int
-    TOPIC_ID_FIELD_NUMBER: builtins.int
-    PARTITIONS_FIELD_NUMBER: builtins.int
-    REPLICATION_FACTOR_FIELD_NUMBER: builtins.int
-    RETENTION_FIELD_NUMBER: builtins.int
-    MAX_MESSAGE_BYTES_FIELD_NUMBER: builtins.int
-    LABELS_FIELD_NUMBER: builtins.int
-    ETAG_FIELD_NUMBER: builtins.int
-    PARTITION_STATUS_FIELD_NUMBER: builtins.int
-    KEYED_FIELD_NUMBER: builtins.int
-    CREATE_TIME_FIELD_NUMBER: builtins.int
-    UPDATE_TIME_FIELD_NUMBER: builtins.int
-    DEFAULT_LIMITS_FIELD_NUMBER: builtins.int
-    PARTITIONER_FIELD_NUMBER: builtins.int
-    KAFKA_SETTINGS_FIELD_NUMBER: builtins.int
-    DEDUPLICATION_WINDOW_FIELD_NUMBER: builtins.int
-    QUEUE_FIELD_NUMBER: builtins.int
-    ACKNOWLEDGED_RETENTION_FIELD_NUMBER: builtins.int
-    COMPACTION_FIELD_NUMBER: builtins.int
-    SCHEMA_FIELD_NUMBER: builtins.int
-    SET_KAFKA_SETTINGS_FIELD_NUMBER: builtins.int
-    INEFFECTIVE_KAFKA_SETTINGS_FIELD_NUMBER: builtins.int
-    LOCAL_RETENTION_FIELD_NUMBER: builtins.int
-    UNHANDLED_FIELD_NUMBER: builtins.int
-    PARTITIONS_TIME_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    topic_id: builtins.int
-    partitions: builtins.int
-    replication_factor: builtins.int
-    max_message_bytes: builtins.int
-    etag: builtins.str
-    keyed: builtins.bool
-    partitioner: builtins.str
-    queue: builtins.bool
-    unhandled: builtins.str
-    @property
-    def retention(self) -> global___Retention: ...
-    @property
-    def labels(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
-    @property
-    def partition_status(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PartitionStatus]: ...
-    @property
-    def create_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    @property
-    def update_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
-    @property
-    def default_limits(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def kafka_settings(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
-    @property
-    def deduplication_window(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def acknowledged_retention(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def compaction(self) -> global___Compaction: ...
-    @property
-    def schema(self) -> quorate.v1.schema_pb2.TopicSchema: ...
-    @property
-    def set_kafka_settings(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
-    @property
-    def ineffective_kafka_settings(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]: ...
-    @property
-    def local_retention(self) -> global___LocalRetention: ...
-    @property
-    def partitions_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
+    RETENTION_FIELD_NUMBER: _builtins.int
+    MAX_MESSAGE_BYTES_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    ETAG_FIELD_NUMBER: _builtins.int
+    PARTITION_STATUS_FIELD_NUMBER: _builtins.int
+    KEYED_FIELD_NUMBER: _builtins.int
+    CREATE_TIME_FIELD_NUMBER: _builtins.int
+    UPDATE_TIME_FIELD_NUMBER: _builtins.int
+    DEFAULT_LIMITS_FIELD_NUMBER: _builtins.int
+    PARTITIONER_FIELD_NUMBER: _builtins.int
+    KAFKA_SETTINGS_FIELD_NUMBER: _builtins.int
+    DEDUPLICATION_WINDOW_FIELD_NUMBER: _builtins.int
+    QUEUE_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_RETENTION_FIELD_NUMBER: _builtins.int
+    COMPACTION_FIELD_NUMBER: _builtins.int
+    SCHEMA_FIELD_NUMBER: _builtins.int
+    SET_KAFKA_SETTINGS_FIELD_NUMBER: _builtins.int
+    INEFFECTIVE_KAFKA_SETTINGS_FIELD_NUMBER: _builtins.int
+    LOCAL_RETENTION_FIELD_NUMBER: _builtins.int
+    UNHANDLED_FIELD_NUMBER: _builtins.int
+    PARTITIONS_TIME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    topic_id: _builtins.int
+    partitions: _builtins.int
+    replication_factor: _builtins.int
+    max_message_bytes: _builtins.int
+    etag: _builtins.str
+    keyed: _builtins.bool
+    partitioner: _builtins.str
+    queue: _builtins.bool
+    unhandled: _builtins.str
+    @_builtins.property
+    def retention(self) -> Global___Retention: ...
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def partition_status(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionStatus]: ...
+    @_builtins.property
+    def create_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def update_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def default_limits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def kafka_settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def deduplication_window(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def acknowledged_retention(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def compaction(self) -> Global___Compaction: ...
+    @_builtins.property
+    def schema(self) -> _schema_pb2.TopicSchema: ...
+    @_builtins.property
+    def set_kafka_settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def ineffective_kafka_settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def local_retention(self) -> Global___LocalRetention: ...
+    @_builtins.property
+    def partitions_time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        topic_id: builtins.int = ...,
-        partitions: builtins.int | None = ...,
-        replication_factor: builtins.int | None = ...,
-        retention: global___Retention | None = ...,
-        max_message_bytes: builtins.int = ...,
-        labels: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        etag: builtins.str = ...,
-        partition_status: collections.abc.Iterable[global___PartitionStatus] | None = ...,
-        keyed: builtins.bool = ...,
-        create_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        update_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        default_limits: collections.abc.Iterable[builtins.str] | None = ...,
-        partitioner: builtins.str = ...,
-        kafka_settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        deduplication_window: google.protobuf.duration_pb2.Duration | None = ...,
-        queue: builtins.bool = ...,
-        acknowledged_retention: google.protobuf.duration_pb2.Duration | None = ...,
-        compaction: global___Compaction | None = ...,
-        schema: quorate.v1.schema_pb2.TopicSchema | None = ...,
-        set_kafka_settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        ineffective_kafka_settings: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        local_retention: global___LocalRetention | None = ...,
-        unhandled: builtins.str = ...,
-        partitions_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        name: _builtins.str = ...,
+        topic_id: _builtins.int = ...,
+        partitions: _builtins.int | None = ...,
+        replication_factor: _builtins.int | None = ...,
+        retention: Global___Retention | None = ...,
+        max_message_bytes: _builtins.int = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        etag: _builtins.str = ...,
+        partition_status: _abc.Iterable[Global___PartitionStatus] | None = ...,
+        keyed: _builtins.bool = ...,
+        create_time: _timestamp_pb2.Timestamp | None = ...,
+        update_time: _timestamp_pb2.Timestamp | None = ...,
+        default_limits: _abc.Iterable[_builtins.str] | None = ...,
+        partitioner: _builtins.str = ...,
+        kafka_settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        deduplication_window: _duration_pb2.Duration | None = ...,
+        queue: _builtins.bool = ...,
+        acknowledged_retention: _duration_pb2.Duration | None = ...,
+        compaction: Global___Compaction | None = ...,
+        schema: _schema_pb2.TopicSchema | None = ...,
+        set_kafka_settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        ineffective_kafka_settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        local_retention: Global___LocalRetention | None = ...,
+        unhandled: _builtins.str = ...,
+        partitions_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "local_retention", b"local_retention", "partitions", b"partitions", "partitions_time", b"partitions_time", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "update_time", b"update_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "ineffective_kafka_settings", b"ineffective_kafka_settings", "kafka_settings", b"kafka_settings", "keyed", b"keyed", "labels", b"labels", "local_retention", b"local_retention", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitioner", b"partitioner", "partitions", b"partitions", "partitions_time", b"partitions_time", "queue", b"queue", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "set_kafka_settings", b"set_kafka_settings", "topic_id", b"topic_id", "unhandled", b"unhandled", "update_time", b"update_time"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_partitions", b"_partitions"]) -> typing.Literal["partitions"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_replication_factor", b"_replication_factor"]) -> typing.Literal["replication_factor"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "local_retention", b"local_retention", "partitions", b"partitions", "partitions_time", b"partitions_time", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "update_time", b"update_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "acknowledged_retention", b"acknowledged_retention", "compaction", b"compaction", "create_time", b"create_time", "deduplication_window", b"deduplication_window", "default_limits", b"default_limits", "etag", b"etag", "ineffective_kafka_settings", b"ineffective_kafka_settings", "kafka_settings", b"kafka_settings", "keyed", b"keyed", "labels", b"labels", "local_retention", b"local_retention", "max_message_bytes", b"max_message_bytes", "name", b"name", "partition_status", b"partition_status", "partitioner", b"partitioner", "partitions", b"partitions", "partitions_time", b"partitions_time", "queue", b"queue", "replication_factor", b"replication_factor", "retention", b"retention", "schema", b"schema", "set_kafka_settings", b"set_kafka_settings", "topic_id", b"topic_id", "unhandled", b"unhandled", "update_time", b"update_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__partitions: _TypeAlias = _typing.Literal["partitions"]  # noqa: Y015
+    _WhichOneofArgType__partitions: _TypeAlias = _typing.Literal["_partitions", b"_partitions"]  # noqa: Y015
+    _WhichOneofReturnType__replication_factor: _TypeAlias = _typing.Literal["replication_factor"]  # noqa: Y015
+    _WhichOneofArgType__replication_factor: _TypeAlias = _typing.Literal["_replication_factor", b"_replication_factor"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__partitions) -> _WhichOneofReturnType__partitions | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__replication_factor) -> _WhichOneofReturnType__replication_factor | None: ...
 
-global___Topic = Topic
+Global___Topic: _TypeAlias = Topic  # noqa: Y015
 
-@typing.final
-class LocalRetention(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LocalRetention(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AGE_FIELD_NUMBER: builtins.int
-    BYTES_FIELD_NUMBER: builtins.int
-    bytes: builtins.int
-    @property
-    def age(self) -> google.protobuf.duration_pb2.Duration: ...
+    AGE_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    bytes: _builtins.int
+    @_builtins.property
+    def age(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        age: google.protobuf.duration_pb2.Duration | None = ...,
-        bytes: builtins.int | None = ...,
+        age: _duration_pb2.Duration | None = ...,
+        bytes: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_bytes", b"_bytes", "age", b"age", "bytes", b"bytes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_bytes", b"_bytes", "age", b"age", "bytes", b"bytes"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_bytes", b"_bytes"]) -> typing.Literal["bytes"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_bytes", b"_bytes", "age", b"age", "bytes", b"bytes"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_bytes", b"_bytes", "age", b"age", "bytes", b"bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__bytes: _TypeAlias = _typing.Literal["bytes"]  # noqa: Y015
+    _WhichOneofArgType__bytes: _TypeAlias = _typing.Literal["_bytes", b"_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__bytes) -> _WhichOneofReturnType__bytes | None: ...
 
-global___LocalRetention = LocalRetention
+Global___LocalRetention: _TypeAlias = LocalRetention  # noqa: Y015
 
-@typing.final
-class TierStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TierStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LOCAL_START_OFFSET_FIELD_NUMBER: builtins.int
-    LOCAL_BYTES_FIELD_NUMBER: builtins.int
-    STORED_BYTES_FIELD_NUMBER: builtins.int
-    OBJECTS_FIELD_NUMBER: builtins.int
-    BLOCKED_BY_FIELD_NUMBER: builtins.int
-    WHY_FIELD_NUMBER: builtins.int
-    BLOCKED_FOR_FIELD_NUMBER: builtins.int
-    DAMAGE_FIELD_NUMBER: builtins.int
-    local_start_offset: builtins.int
-    local_bytes: builtins.int
-    stored_bytes: builtins.int
-    objects: builtins.int
-    blocked_by: builtins.str
-    why: builtins.str
-    @property
-    def blocked_for(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def damage(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    LOCAL_START_OFFSET_FIELD_NUMBER: _builtins.int
+    LOCAL_BYTES_FIELD_NUMBER: _builtins.int
+    STORED_BYTES_FIELD_NUMBER: _builtins.int
+    OBJECTS_FIELD_NUMBER: _builtins.int
+    BLOCKED_BY_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    BLOCKED_FOR_FIELD_NUMBER: _builtins.int
+    DAMAGE_FIELD_NUMBER: _builtins.int
+    local_start_offset: _builtins.int
+    local_bytes: _builtins.int
+    stored_bytes: _builtins.int
+    objects: _builtins.int
+    blocked_by: _builtins.str
+    why: _builtins.str
+    @_builtins.property
+    def blocked_for(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def damage(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        local_start_offset: builtins.int = ...,
-        local_bytes: builtins.int = ...,
-        stored_bytes: builtins.int = ...,
-        objects: builtins.int = ...,
-        blocked_by: builtins.str = ...,
-        why: builtins.str = ...,
-        blocked_for: google.protobuf.duration_pb2.Duration | None = ...,
-        damage: collections.abc.Iterable[builtins.str] | None = ...,
+        local_start_offset: _builtins.int = ...,
+        local_bytes: _builtins.int = ...,
+        stored_bytes: _builtins.int = ...,
+        objects: _builtins.int = ...,
+        blocked_by: _builtins.str = ...,
+        why: _builtins.str = ...,
+        blocked_for: _duration_pb2.Duration | None = ...,
+        damage: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["blocked_for", b"blocked_for"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blocked_by", b"blocked_by", "blocked_for", b"blocked_for", "damage", b"damage", "local_bytes", b"local_bytes", "local_start_offset", b"local_start_offset", "objects", b"objects", "stored_bytes", b"stored_bytes", "why", b"why"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["blocked_for", b"blocked_for"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked_by", b"blocked_by", "blocked_for", b"blocked_for", "damage", b"damage", "local_bytes", b"local_bytes", "local_start_offset", b"local_start_offset", "objects", b"objects", "stored_bytes", b"stored_bytes", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TierStatus = TierStatus
+Global___TierStatus: _TypeAlias = TierStatus  # noqa: Y015
 
-@typing.final
-class Compaction(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Compaction(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOMBSTONE_RETENTION_FIELD_NUMBER: builtins.int
-    MIN_LAG_FIELD_NUMBER: builtins.int
-    MAX_LAG_FIELD_NUMBER: builtins.int
-    STARTED_FIELD_NUMBER: builtins.int
-    started: builtins.bool
-    @property
-    def tombstone_retention(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def min_lag(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def max_lag(self) -> google.protobuf.duration_pb2.Duration: ...
+    TOMBSTONE_RETENTION_FIELD_NUMBER: _builtins.int
+    MIN_LAG_FIELD_NUMBER: _builtins.int
+    MAX_LAG_FIELD_NUMBER: _builtins.int
+    STARTED_FIELD_NUMBER: _builtins.int
+    started: _builtins.bool
+    @_builtins.property
+    def tombstone_retention(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def min_lag(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def max_lag(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        tombstone_retention: google.protobuf.duration_pb2.Duration | None = ...,
-        min_lag: google.protobuf.duration_pb2.Duration | None = ...,
-        max_lag: google.protobuf.duration_pb2.Duration | None = ...,
-        started: builtins.bool = ...,
+        tombstone_retention: _duration_pb2.Duration | None = ...,
+        min_lag: _duration_pb2.Duration | None = ...,
+        max_lag: _duration_pb2.Duration | None = ...,
+        started: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["max_lag", b"max_lag", "min_lag", b"min_lag", "tombstone_retention", b"tombstone_retention"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["max_lag", b"max_lag", "min_lag", b"min_lag", "started", b"started", "tombstone_retention", b"tombstone_retention"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["max_lag", b"max_lag", "min_lag", b"min_lag", "tombstone_retention", b"tombstone_retention"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_lag", b"max_lag", "min_lag", b"min_lag", "started", b"started", "tombstone_retention", b"tombstone_retention"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Compaction = Compaction
+Global___Compaction: _TypeAlias = Compaction  # noqa: Y015
 
-@typing.final
-class CleanupStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CleanupStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACTIVITY_FIELD_NUMBER: builtins.int
-    PERCENT_FIELD_NUMBER: builtins.int
-    BLOCKED_BY_FIELD_NUMBER: builtins.int
-    BLOCKER_FIELD_NUMBER: builtins.int
-    WHY_FIELD_NUMBER: builtins.int
-    BLOCKED_FOR_FIELD_NUMBER: builtins.int
-    COMPACTED_OFFSET_FIELD_NUMBER: builtins.int
-    UNCOMPACTED_BYTES_FIELD_NUMBER: builtins.int
-    SETTLED_OFFSET_FIELD_NUMBER: builtins.int
-    FULL_FIELD_NUMBER: builtins.int
-    REQUESTED_FIELD_NUMBER: builtins.int
-    REWRITES_FIELD_NUMBER: builtins.int
-    TIER_FIELD_NUMBER: builtins.int
-    UNHANDLED_FIELD_NUMBER: builtins.int
-    OLDEST_DUE_TIME_FIELD_NUMBER: builtins.int
-    OLDEST_ATTEMPTS_FIELD_NUMBER: builtins.int
-    HELD_BYTES_FIELD_NUMBER: builtins.int
-    activity: builtins.str
-    percent: builtins.int
-    blocked_by: builtins.str
-    blocker: builtins.str
-    why: builtins.str
-    compacted_offset: builtins.int
-    uncompacted_bytes: builtins.int
-    settled_offset: builtins.int
-    full: builtins.bool
-    requested: builtins.bool
-    rewrites: builtins.int
-    oldest_attempts: builtins.int
-    held_bytes: builtins.int
-    @property
-    def blocked_for(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def tier(self) -> global___TierStatus: ...
-    @property
-    def unhandled(self) -> global___UnhandledStatus: ...
-    @property
-    def oldest_due_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    ACTIVITY_FIELD_NUMBER: _builtins.int
+    PERCENT_FIELD_NUMBER: _builtins.int
+    BLOCKED_BY_FIELD_NUMBER: _builtins.int
+    BLOCKER_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    BLOCKED_FOR_FIELD_NUMBER: _builtins.int
+    COMPACTED_OFFSET_FIELD_NUMBER: _builtins.int
+    UNCOMPACTED_BYTES_FIELD_NUMBER: _builtins.int
+    SETTLED_OFFSET_FIELD_NUMBER: _builtins.int
+    FULL_FIELD_NUMBER: _builtins.int
+    REQUESTED_FIELD_NUMBER: _builtins.int
+    REWRITES_FIELD_NUMBER: _builtins.int
+    TIER_FIELD_NUMBER: _builtins.int
+    UNHANDLED_FIELD_NUMBER: _builtins.int
+    OLDEST_DUE_TIME_FIELD_NUMBER: _builtins.int
+    OLDEST_ATTEMPTS_FIELD_NUMBER: _builtins.int
+    HELD_BYTES_FIELD_NUMBER: _builtins.int
+    activity: _builtins.str
+    percent: _builtins.int
+    blocked_by: _builtins.str
+    blocker: _builtins.str
+    why: _builtins.str
+    compacted_offset: _builtins.int
+    uncompacted_bytes: _builtins.int
+    settled_offset: _builtins.int
+    full: _builtins.bool
+    requested: _builtins.bool
+    rewrites: _builtins.int
+    oldest_attempts: _builtins.int
+    held_bytes: _builtins.int
+    @_builtins.property
+    def blocked_for(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def tier(self) -> Global___TierStatus: ...
+    @_builtins.property
+    def unhandled(self) -> Global___UnhandledStatus: ...
+    @_builtins.property
+    def oldest_due_time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        activity: builtins.str = ...,
-        percent: builtins.int = ...,
-        blocked_by: builtins.str = ...,
-        blocker: builtins.str = ...,
-        why: builtins.str = ...,
-        blocked_for: google.protobuf.duration_pb2.Duration | None = ...,
-        compacted_offset: builtins.int = ...,
-        uncompacted_bytes: builtins.int = ...,
-        settled_offset: builtins.int | None = ...,
-        full: builtins.bool = ...,
-        requested: builtins.bool = ...,
-        rewrites: builtins.int = ...,
-        tier: global___TierStatus | None = ...,
-        unhandled: global___UnhandledStatus | None = ...,
-        oldest_due_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        oldest_attempts: builtins.int = ...,
-        held_bytes: builtins.int = ...,
+        activity: _builtins.str = ...,
+        percent: _builtins.int = ...,
+        blocked_by: _builtins.str = ...,
+        blocker: _builtins.str = ...,
+        why: _builtins.str = ...,
+        blocked_for: _duration_pb2.Duration | None = ...,
+        compacted_offset: _builtins.int = ...,
+        uncompacted_bytes: _builtins.int = ...,
+        settled_offset: _builtins.int | None = ...,
+        full: _builtins.bool = ...,
+        requested: _builtins.bool = ...,
+        rewrites: _builtins.int = ...,
+        tier: Global___TierStatus | None = ...,
+        unhandled: Global___UnhandledStatus | None = ...,
+        oldest_due_time: _timestamp_pb2.Timestamp | None = ...,
+        oldest_attempts: _builtins.int = ...,
+        held_bytes: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_settled_offset", b"_settled_offset", "blocked_for", b"blocked_for", "oldest_due_time", b"oldest_due_time", "settled_offset", b"settled_offset", "tier", b"tier", "unhandled", b"unhandled"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_settled_offset", b"_settled_offset", "activity", b"activity", "blocked_by", b"blocked_by", "blocked_for", b"blocked_for", "blocker", b"blocker", "compacted_offset", b"compacted_offset", "full", b"full", "held_bytes", b"held_bytes", "oldest_attempts", b"oldest_attempts", "oldest_due_time", b"oldest_due_time", "percent", b"percent", "requested", b"requested", "rewrites", b"rewrites", "settled_offset", b"settled_offset", "tier", b"tier", "uncompacted_bytes", b"uncompacted_bytes", "unhandled", b"unhandled", "why", b"why"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_settled_offset", b"_settled_offset"]) -> typing.Literal["settled_offset"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_settled_offset", b"_settled_offset", "blocked_for", b"blocked_for", "oldest_due_time", b"oldest_due_time", "settled_offset", b"settled_offset", "tier", b"tier", "unhandled", b"unhandled"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_settled_offset", b"_settled_offset", "activity", b"activity", "blocked_by", b"blocked_by", "blocked_for", b"blocked_for", "blocker", b"blocker", "compacted_offset", b"compacted_offset", "full", b"full", "held_bytes", b"held_bytes", "oldest_attempts", b"oldest_attempts", "oldest_due_time", b"oldest_due_time", "percent", b"percent", "requested", b"requested", "rewrites", b"rewrites", "settled_offset", b"settled_offset", "tier", b"tier", "uncompacted_bytes", b"uncompacted_bytes", "unhandled", b"unhandled", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__settled_offset: _TypeAlias = _typing.Literal["settled_offset"]  # noqa: Y015
+    _WhichOneofArgType__settled_offset: _TypeAlias = _typing.Literal["_settled_offset", b"_settled_offset"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__settled_offset) -> _WhichOneofReturnType__settled_offset | None: ...
 
-global___CleanupStatus = CleanupStatus
+Global___CleanupStatus: _TypeAlias = CleanupStatus  # noqa: Y015
 
-@typing.final
-class UnhandledStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class UnhandledStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MESSAGES_FIELD_NUMBER: builtins.int
-    FIRST_OFFSET_FIELD_NUMBER: builtins.int
-    REMOVAL_TIME_FIELD_NUMBER: builtins.int
-    REMOVED_MESSAGES_FIELD_NUMBER: builtins.int
-    REPORTED_FIELD_NUMBER: builtins.int
-    ABANDONED_MESSAGES_FIELD_NUMBER: builtins.int
-    messages: builtins.int
-    first_offset: builtins.int
-    removed_messages: builtins.int
-    reported: builtins.bool
-    abandoned_messages: builtins.int
-    @property
-    def removal_time(self) -> google.protobuf.timestamp_pb2.Timestamp: ...
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    FIRST_OFFSET_FIELD_NUMBER: _builtins.int
+    REMOVAL_TIME_FIELD_NUMBER: _builtins.int
+    REMOVED_MESSAGES_FIELD_NUMBER: _builtins.int
+    REPORTED_FIELD_NUMBER: _builtins.int
+    ABANDONED_MESSAGES_FIELD_NUMBER: _builtins.int
+    messages: _builtins.int
+    first_offset: _builtins.int
+    removed_messages: _builtins.int
+    reported: _builtins.bool
+    abandoned_messages: _builtins.int
+    @_builtins.property
+    def removal_time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
-        messages: builtins.int = ...,
-        first_offset: builtins.int | None = ...,
-        removal_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        removed_messages: builtins.int = ...,
-        reported: builtins.bool = ...,
-        abandoned_messages: builtins.int = ...,
+        messages: _builtins.int = ...,
+        first_offset: _builtins.int | None = ...,
+        removal_time: _timestamp_pb2.Timestamp | None = ...,
+        removed_messages: _builtins.int = ...,
+        reported: _builtins.bool = ...,
+        abandoned_messages: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_first_offset", b"_first_offset", "first_offset", b"first_offset", "removal_time", b"removal_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_first_offset", b"_first_offset", "abandoned_messages", b"abandoned_messages", "first_offset", b"first_offset", "messages", b"messages", "removal_time", b"removal_time", "removed_messages", b"removed_messages", "reported", b"reported"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_first_offset", b"_first_offset"]) -> typing.Literal["first_offset"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset", "first_offset", b"first_offset", "removal_time", b"removal_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset", "abandoned_messages", b"abandoned_messages", "first_offset", b"first_offset", "messages", b"messages", "removal_time", b"removal_time", "removed_messages", b"removed_messages", "reported", b"reported"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__first_offset: _TypeAlias = _typing.Literal["first_offset"]  # noqa: Y015
+    _WhichOneofArgType__first_offset: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__first_offset) -> _WhichOneofReturnType__first_offset | None: ...
 
-global___UnhandledStatus = UnhandledStatus
+Global___UnhandledStatus: _TypeAlias = UnhandledStatus  # noqa: Y015
 
-@typing.final
-class Retention(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Retention(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AGE_FIELD_NUMBER: builtins.int
-    BYTES_FIELD_NUMBER: builtins.int
-    MESSAGES_FIELD_NUMBER: builtins.int
-    bytes: builtins.int
-    messages: builtins.int
-    @property
-    def age(self) -> google.protobuf.duration_pb2.Duration: ...
+    AGE_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    bytes: _builtins.int
+    messages: _builtins.int
+    @_builtins.property
+    def age(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        age: google.protobuf.duration_pb2.Duration | None = ...,
-        bytes: builtins.int | None = ...,
-        messages: builtins.int | None = ...,
+        age: _duration_pb2.Duration | None = ...,
+        bytes: _builtins.int | None = ...,
+        messages: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_bytes", b"_bytes", "_messages", b"_messages", "age", b"age", "bytes", b"bytes", "messages", b"messages"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_bytes", b"_bytes", "_messages", b"_messages", "age", b"age", "bytes", b"bytes", "messages", b"messages"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_bytes", b"_bytes"]) -> typing.Literal["bytes"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_messages", b"_messages"]) -> typing.Literal["messages"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_bytes", b"_bytes", "_messages", b"_messages", "age", b"age", "bytes", b"bytes", "messages", b"messages"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_bytes", b"_bytes", "_messages", b"_messages", "age", b"age", "bytes", b"bytes", "messages", b"messages"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__bytes: _TypeAlias = _typing.Literal["bytes"]  # noqa: Y015
+    _WhichOneofArgType__bytes: _TypeAlias = _typing.Literal["_bytes", b"_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__messages: _TypeAlias = _typing.Literal["messages"]  # noqa: Y015
+    _WhichOneofArgType__messages: _TypeAlias = _typing.Literal["_messages", b"_messages"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__bytes) -> _WhichOneofReturnType__bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__messages) -> _WhichOneofReturnType__messages | None: ...
 
-global___Retention = Retention
+Global___Retention: _TypeAlias = Retention  # noqa: Y015
 
-@typing.final
-class PartitionStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PartitionStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PARTITION_FIELD_NUMBER: builtins.int
-    LEADER_NODE_ID_FIELD_NUMBER: builtins.int
-    REPLICA_NODE_IDS_FIELD_NUMBER: builtins.int
-    LOG_START_OFFSET_FIELD_NUMBER: builtins.int
-    END_OFFSET_FIELD_NUMBER: builtins.int
-    BYTES_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_FIELD_NUMBER: builtins.int
-    DELETED_MESSAGES_FIELD_NUMBER: builtins.int
-    REMOVED_BEFORE_OFFSET_FIELD_NUMBER: builtins.int
-    CLEANUP_FIELD_NUMBER: builtins.int
-    partition: builtins.int
-    leader_node_id: builtins.int
-    log_start_offset: builtins.int
-    end_offset: builtins.int
-    bytes: builtins.int
-    unavailable: builtins.bool
-    deleted_messages: builtins.int
-    removed_before_offset: builtins.int
-    @property
-    def replica_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def cleanup(self) -> global___CleanupStatus: ...
+    PARTITION_FIELD_NUMBER: _builtins.int
+    LEADER_NODE_ID_FIELD_NUMBER: _builtins.int
+    REPLICA_NODE_IDS_FIELD_NUMBER: _builtins.int
+    LOG_START_OFFSET_FIELD_NUMBER: _builtins.int
+    END_OFFSET_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_FIELD_NUMBER: _builtins.int
+    DELETED_MESSAGES_FIELD_NUMBER: _builtins.int
+    REMOVED_BEFORE_OFFSET_FIELD_NUMBER: _builtins.int
+    CLEANUP_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    leader_node_id: _builtins.int
+    log_start_offset: _builtins.int
+    end_offset: _builtins.int
+    bytes: _builtins.int
+    unavailable: _builtins.bool
+    deleted_messages: _builtins.int
+    removed_before_offset: _builtins.int
+    @_builtins.property
+    def replica_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def cleanup(self) -> Global___CleanupStatus: ...
     def __init__(
         self,
         *,
-        partition: builtins.int = ...,
-        leader_node_id: builtins.int = ...,
-        replica_node_ids: collections.abc.Iterable[builtins.int] | None = ...,
-        log_start_offset: builtins.int = ...,
-        end_offset: builtins.int = ...,
-        bytes: builtins.int = ...,
-        unavailable: builtins.bool = ...,
-        deleted_messages: builtins.int = ...,
-        removed_before_offset: builtins.int = ...,
-        cleanup: global___CleanupStatus | None = ...,
+        partition: _builtins.int = ...,
+        leader_node_id: _builtins.int = ...,
+        replica_node_ids: _abc.Iterable[_builtins.int] | None = ...,
+        log_start_offset: _builtins.int = ...,
+        end_offset: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+        unavailable: _builtins.bool = ...,
+        deleted_messages: _builtins.int = ...,
+        removed_before_offset: _builtins.int = ...,
+        cleanup: Global___CleanupStatus | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["cleanup", b"cleanup"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "cleanup", b"cleanup", "deleted_messages", b"deleted_messages", "end_offset", b"end_offset", "leader_node_id", b"leader_node_id", "log_start_offset", b"log_start_offset", "partition", b"partition", "removed_before_offset", b"removed_before_offset", "replica_node_ids", b"replica_node_ids", "unavailable", b"unavailable"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cleanup", b"cleanup"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "cleanup", b"cleanup", "deleted_messages", b"deleted_messages", "end_offset", b"end_offset", "leader_node_id", b"leader_node_id", "log_start_offset", b"log_start_offset", "partition", b"partition", "removed_before_offset", b"removed_before_offset", "replica_node_ids", b"replica_node_ids", "unavailable", b"unavailable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PartitionStatus = PartitionStatus
+Global___PartitionStatus: _TypeAlias = PartitionStatus  # noqa: Y015
 
-@typing.final
-class CreateTopicRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CreateTopicRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    request_id: builtins.str
-    @property
-    def topic(self) -> global___Topic: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    @_builtins.property
+    def topic(self) -> Global___Topic: ...
     def __init__(
         self,
         *,
-        topic: global___Topic | None = ...,
-        request_id: builtins.str = ...,
+        topic: Global___Topic | None = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["topic", b"topic"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["request_id", b"request_id", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["topic", b"topic"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CreateTopicRequest = CreateTopicRequest
+Global___CreateTopicRequest: _TypeAlias = CreateTopicRequest  # noqa: Y015
 
-@typing.final
-class CreateTopicResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CreateTopicResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    WARNINGS_FIELD_NUMBER: builtins.int
-    @property
-    def topic(self) -> global___Topic: ...
-    @property
-    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def topic(self) -> Global___Topic: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        topic: global___Topic | None = ...,
-        warnings: collections.abc.Iterable[builtins.str] | None = ...,
+        topic: Global___Topic | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["topic", b"topic"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["topic", b"topic", "warnings", b"warnings"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["topic", b"topic"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["topic", b"topic", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CreateTopicResponse = CreateTopicResponse
+Global___CreateTopicResponse: _TypeAlias = CreateTopicResponse  # noqa: Y015
 
-@typing.final
-class GetTopicRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetTopicRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetTopicRequest = GetTopicRequest
+Global___GetTopicRequest: _TypeAlias = GetTopicRequest  # noqa: Y015
 
-@typing.final
-class GetTopicResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetTopicResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    @property
-    def topic(self) -> global___Topic: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def topic(self) -> Global___Topic: ...
     def __init__(
         self,
         *,
-        topic: global___Topic | None = ...,
+        topic: Global___Topic | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["topic", b"topic"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["topic", b"topic"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetTopicResponse = GetTopicResponse
+Global___GetTopicResponse: _TypeAlias = GetTopicResponse  # noqa: Y015
 
-@typing.final
-class ListTopicsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListTopicsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    page_size: builtins.int
-    page_token: builtins.str
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
+    page_token: _builtins.str
     def __init__(
         self,
         *,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListTopicsRequest = ListTopicsRequest
+Global___ListTopicsRequest: _TypeAlias = ListTopicsRequest  # noqa: Y015
 
-@typing.final
-class ListTopicsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListTopicsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPICS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
-    @property
-    def topics(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Topic]: ...
+    TOPICS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___Topic]: ...
     def __init__(
         self,
         *,
-        topics: collections.abc.Iterable[global___Topic] | None = ...,
-        next_page_token: builtins.str = ...,
+        topics: _abc.Iterable[Global___Topic] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "topics", b"topics"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "topics", b"topics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListTopicsResponse = ListTopicsResponse
+Global___ListTopicsResponse: _TypeAlias = ListTopicsResponse  # noqa: Y015
 
-@typing.final
-class UpdateTopicRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class UpdateTopicRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    UPDATE_MASK_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    request_id: builtins.str
-    @property
-    def topic(self) -> global___Topic: ...
-    @property
-    def update_mask(self) -> google.protobuf.field_mask_pb2.FieldMask: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    UPDATE_MASK_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    @_builtins.property
+    def topic(self) -> Global___Topic: ...
+    @_builtins.property
+    def update_mask(self) -> _field_mask_pb2.FieldMask: ...
     def __init__(
         self,
         *,
-        topic: global___Topic | None = ...,
-        update_mask: google.protobuf.field_mask_pb2.FieldMask | None = ...,
-        request_id: builtins.str = ...,
+        topic: Global___Topic | None = ...,
+        update_mask: _field_mask_pb2.FieldMask | None = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["topic", b"topic", "update_mask", b"update_mask"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["request_id", b"request_id", "topic", b"topic", "update_mask", b"update_mask"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["topic", b"topic", "update_mask", b"update_mask"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "topic", b"topic", "update_mask", b"update_mask"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___UpdateTopicRequest = UpdateTopicRequest
+Global___UpdateTopicRequest: _TypeAlias = UpdateTopicRequest  # noqa: Y015
 
-@typing.final
-class UpdateTopicResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class UpdateTopicResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    @property
-    def topic(self) -> global___Topic: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def topic(self) -> Global___Topic: ...
     def __init__(
         self,
         *,
-        topic: global___Topic | None = ...,
+        topic: Global___Topic | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["topic", b"topic"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["topic", b"topic"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___UpdateTopicResponse = UpdateTopicResponse
+Global___UpdateTopicResponse: _TypeAlias = UpdateTopicResponse  # noqa: Y015
 
-@typing.final
-class DeleteTopicRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteTopicRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    request_id: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    request_id: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        request_id: builtins.str = ...,
+        name: _builtins.str = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "request_id", b"request_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteTopicRequest = DeleteTopicRequest
+Global___DeleteTopicRequest: _TypeAlias = DeleteTopicRequest  # noqa: Y015
 
-@typing.final
-class DeleteTopicResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteTopicResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SUBSCRIPTIONS_FIELD_NUMBER: builtins.int
-    ROUTES_FIELD_NUMBER: builtins.int
-    @property
-    def subscriptions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def routes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def subscriptions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        subscriptions: collections.abc.Iterable[builtins.str] | None = ...,
-        routes: collections.abc.Iterable[builtins.str] | None = ...,
+        subscriptions: _abc.Iterable[_builtins.str] | None = ...,
+        routes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["routes", b"routes", "subscriptions", b"subscriptions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["routes", b"routes", "subscriptions", b"subscriptions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteTopicResponse = DeleteTopicResponse
+Global___DeleteTopicResponse: _TypeAlias = DeleteTopicResponse  # noqa: Y015
 
-@typing.final
-class CompactTopicRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CompactTopicRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CompactTopicRequest = CompactTopicRequest
+Global___CompactTopicRequest: _TypeAlias = CompactTopicRequest  # noqa: Y015
 
-@typing.final
-class CompactTopicResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CompactTopicResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CompactTopicResponse = CompactTopicResponse
+Global___CompactTopicResponse: _TypeAlias = CompactTopicResponse  # noqa: Y015

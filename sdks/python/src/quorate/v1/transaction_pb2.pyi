@@ -3,31 +3,31 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import quorate.v1.message_pb2
-import quorate.v1.publisher_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quorate.v1 import message_pb2 as _message_pb2
+from quorate.v1 import publisher_pb2 as _publisher_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _TransactionDecision:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _TransactionDecisionEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_TransactionDecision.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _TransactionDecisionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TransactionDecision.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     TRANSACTION_DECISION_UNSPECIFIED: _TransactionDecision.ValueType  # 0
     TRANSACTION_DECISION_PUBLISH: _TransactionDecision.ValueType  # 1
     TRANSACTION_DECISION_DISCARD: _TransactionDecision.ValueType  # 2
@@ -37,280 +37,325 @@ class TransactionDecision(_TransactionDecision, metaclass=_TransactionDecisionEn
 TRANSACTION_DECISION_UNSPECIFIED: TransactionDecision.ValueType  # 0
 TRANSACTION_DECISION_PUBLISH: TransactionDecision.ValueType  # 1
 TRANSACTION_DECISION_DISCARD: TransactionDecision.ValueType  # 2
-global___TransactionDecision = TransactionDecision
+Global___TransactionDecision: _TypeAlias = TransactionDecision  # noqa: Y015
 
-@typing.final
-class CommitTransactionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CommitTransactionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    MESSAGES_FIELD_NUMBER: builtins.int
-    SUBSCRIPTION_FIELD_NUMBER: builtins.int
-    ACK_IDS_FIELD_NUMBER: builtins.int
-    HOLD_FIELD_NUMBER: builtins.int
-    REFUSE_LONG_DELAYS_FIELD_NUMBER: builtins.int
-    transaction_id: builtins.str
-    subscription: builtins.str
-    refuse_long_delays: builtins.bool
-    @property
-    def messages(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TransactionMessage]: ...
-    @property
-    def ack_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def hold(self) -> global___Hold: ...
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    ACK_IDS_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
+    REFUSE_LONG_DELAYS_FIELD_NUMBER: _builtins.int
+    transaction_id: _builtins.str
+    subscription: _builtins.str
+    refuse_long_delays: _builtins.bool
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactionMessage]: ...
+    @_builtins.property
+    def ack_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def hold(self) -> Global___Hold: ...
     def __init__(
         self,
         *,
-        transaction_id: builtins.str = ...,
-        messages: collections.abc.Iterable[global___TransactionMessage] | None = ...,
-        subscription: builtins.str = ...,
-        ack_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        hold: global___Hold | None = ...,
-        refuse_long_delays: builtins.bool = ...,
+        transaction_id: _builtins.str = ...,
+        messages: _abc.Iterable[Global___TransactionMessage] | None = ...,
+        subscription: _builtins.str = ...,
+        ack_ids: _abc.Iterable[_builtins.str] | None = ...,
+        hold: Global___Hold | None = ...,
+        refuse_long_delays: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["hold", b"hold"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_ids", b"ack_ids", "hold", b"hold", "messages", b"messages", "refuse_long_delays", b"refuse_long_delays", "subscription", b"subscription", "transaction_id", b"transaction_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_ids", b"ack_ids", "hold", b"hold", "messages", b"messages", "refuse_long_delays", b"refuse_long_delays", "subscription", b"subscription", "transaction_id", b"transaction_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CommitTransactionRequest = CommitTransactionRequest
+Global___CommitTransactionRequest: _TypeAlias = CommitTransactionRequest  # noqa: Y015
 
-@typing.final
-class Hold(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Hold(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CHECK_TOPIC_FIELD_NUMBER: builtins.int
-    CHECK_AFTER_FIELD_NUMBER: builtins.int
-    EXPIRE_AFTER_FIELD_NUMBER: builtins.int
-    check_topic: builtins.str
-    @property
-    def check_after(self) -> google.protobuf.duration_pb2.Duration: ...
-    @property
-    def expire_after(self) -> google.protobuf.duration_pb2.Duration: ...
+    CHECK_TOPIC_FIELD_NUMBER: _builtins.int
+    CHECK_AFTER_FIELD_NUMBER: _builtins.int
+    EXPIRE_AFTER_FIELD_NUMBER: _builtins.int
+    check_topic: _builtins.str
+    @_builtins.property
+    def check_after(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def expire_after(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        check_topic: builtins.str = ...,
-        check_after: google.protobuf.duration_pb2.Duration | None = ...,
-        expire_after: google.protobuf.duration_pb2.Duration | None = ...,
+        check_topic: _builtins.str = ...,
+        check_after: _duration_pb2.Duration | None = ...,
+        expire_after: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["check_after", b"check_after", "expire_after", b"expire_after"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["check_after", b"check_after", "check_topic", b"check_topic", "expire_after", b"expire_after"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check_after", b"check_after", "expire_after", b"expire_after"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_after", b"check_after", "check_topic", b"check_topic", "expire_after", b"expire_after"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Hold = Hold
+Global___Hold: _TypeAlias = Hold  # noqa: Y015
 
-@typing.final
-class TransactionMessage(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TransactionMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PARTITION_FIELD_NUMBER: builtins.int
-    MESSAGE_FIELD_NUMBER: builtins.int
-    topic: builtins.str
-    partition: builtins.int
-    @property
-    def message(self) -> quorate.v1.message_pb2.Message: ...
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    partition: _builtins.int
+    @_builtins.property
+    def message(self) -> _message_pb2.Message: ...
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        partition: builtins.int | None = ...,
-        message: quorate.v1.message_pb2.Message | None = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int | None = ...,
+        message: _message_pb2.Message | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_partition", b"_partition", "message", b"message", "partition", b"partition"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_partition", b"_partition", "message", b"message", "partition", b"partition", "topic", b"topic"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_partition", b"_partition"]) -> typing.Literal["partition"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "message", b"message", "partition", b"partition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "message", b"message", "partition", b"partition", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
+    _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__partition) -> _WhichOneofReturnType__partition | None: ...
 
-global___TransactionMessage = TransactionMessage
+Global___TransactionMessage: _TypeAlias = TransactionMessage  # noqa: Y015
 
-@typing.final
-class CommitTransactionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CommitTransactionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PUBLISHED_FIELD_NUMBER: builtins.int
-    PENDING_FIELD_NUMBER: builtins.int
-    HANDLE_FIELD_NUMBER: builtins.int
-    DUPLICATE_FIELD_NUMBER: builtins.int
-    pending: builtins.int
-    handle: builtins.str
-    duplicate: builtins.bool
-    @property
-    def published(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[quorate.v1.publisher_pb2.Published]: ...
+    PUBLISHED_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
+    HANDLE_FIELD_NUMBER: _builtins.int
+    DUPLICATE_FIELD_NUMBER: _builtins.int
+    pending: _builtins.int
+    handle: _builtins.str
+    duplicate: _builtins.bool
+    @_builtins.property
+    def published(self) -> _containers.RepeatedCompositeFieldContainer[_publisher_pb2.Published]: ...
     def __init__(
         self,
         *,
-        published: collections.abc.Iterable[quorate.v1.publisher_pb2.Published] | None = ...,
-        pending: builtins.int = ...,
-        handle: builtins.str = ...,
-        duplicate: builtins.bool = ...,
+        published: _abc.Iterable[_publisher_pb2.Published] | None = ...,
+        pending: _builtins.int = ...,
+        handle: _builtins.str = ...,
+        duplicate: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["duplicate", b"duplicate", "handle", b"handle", "pending", b"pending", "published", b"published"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicate", b"duplicate", "handle", b"handle", "pending", b"pending", "published", b"published"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CommitTransactionResponse = CommitTransactionResponse
+Global___CommitTransactionResponse: _TypeAlias = CommitTransactionResponse  # noqa: Y015
 
-@typing.final
-class BatchCommitTransactionsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class BatchCommitTransactionsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTIONS_FIELD_NUMBER: builtins.int
-    @property
-    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___CommitTransactionRequest]: ...
+    TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommitTransactionRequest]: ...
     def __init__(
         self,
         *,
-        transactions: collections.abc.Iterable[global___CommitTransactionRequest] | None = ...,
+        transactions: _abc.Iterable[Global___CommitTransactionRequest] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["transactions", b"transactions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["transactions", b"transactions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___BatchCommitTransactionsRequest = BatchCommitTransactionsRequest
+Global___BatchCommitTransactionsRequest: _TypeAlias = BatchCommitTransactionsRequest  # noqa: Y015
 
-@typing.final
-class BatchCommitTransactionsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class BatchCommitTransactionsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESULTS_FIELD_NUMBER: builtins.int
-    @property
-    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TransactionResult]: ...
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactionResult]: ...
     def __init__(
         self,
         *,
-        results: collections.abc.Iterable[global___TransactionResult] | None = ...,
+        results: _abc.Iterable[Global___TransactionResult] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["results", b"results"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___BatchCommitTransactionsResponse = BatchCommitTransactionsResponse
+Global___BatchCommitTransactionsResponse: _TypeAlias = BatchCommitTransactionsResponse  # noqa: Y015
 
-@typing.final
-class TransactionResult(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TransactionResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    INDEX_FIELD_NUMBER: builtins.int
-    COMMITTED_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    index: builtins.int
-    @property
-    def committed(self) -> global___CommitTransactionResponse: ...
-    @property
-    def error(self) -> quorate.v1.publisher_pb2.PublishError: ...
+    INDEX_FIELD_NUMBER: _builtins.int
+    COMMITTED_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    @_builtins.property
+    def committed(self) -> Global___CommitTransactionResponse: ...
+    @_builtins.property
+    def error(self) -> _publisher_pb2.PublishError: ...
     def __init__(
         self,
         *,
-        index: builtins.int = ...,
-        committed: global___CommitTransactionResponse | None = ...,
-        error: quorate.v1.publisher_pb2.PublishError | None = ...,
+        index: _builtins.int = ...,
+        committed: Global___CommitTransactionResponse | None = ...,
+        error: _publisher_pb2.PublishError | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["committed", b"committed", "error", b"error", "outcome", b"outcome"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["committed", b"committed", "error", b"error", "index", b"index", "outcome", b"outcome"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["outcome", b"outcome"]) -> typing.Literal["committed", "error"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["committed", b"committed", "error", b"error", "outcome", b"outcome"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["committed", b"committed", "error", b"error", "index", b"index", "outcome", b"outcome"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["committed", "error"]  # noqa: Y015
+    _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
 
-global___TransactionResult = TransactionResult
+Global___TransactionResult: _TypeAlias = TransactionResult  # noqa: Y015
 
-@typing.final
-class DecideTransactionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DecideTransactionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HANDLE_FIELD_NUMBER: builtins.int
-    DECISION_FIELD_NUMBER: builtins.int
-    handle: builtins.str
-    decision: global___TransactionDecision.ValueType
+    HANDLE_FIELD_NUMBER: _builtins.int
+    DECISION_FIELD_NUMBER: _builtins.int
+    handle: _builtins.str
+    decision: Global___TransactionDecision.ValueType
     def __init__(
         self,
         *,
-        handle: builtins.str = ...,
-        decision: global___TransactionDecision.ValueType = ...,
+        handle: _builtins.str = ...,
+        decision: Global___TransactionDecision.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["decision", b"decision", "handle", b"handle"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "handle", b"handle"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DecideTransactionRequest = DecideTransactionRequest
+Global___DecideTransactionRequest: _TypeAlias = DecideTransactionRequest  # noqa: Y015
 
-@typing.final
-class DecideTransactionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DecideTransactionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DUPLICATE_FIELD_NUMBER: builtins.int
-    PENDING_FIELD_NUMBER: builtins.int
-    duplicate: builtins.bool
-    pending: builtins.int
+    DUPLICATE_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
+    duplicate: _builtins.bool
+    pending: _builtins.int
     def __init__(
         self,
         *,
-        duplicate: builtins.bool = ...,
-        pending: builtins.int = ...,
+        duplicate: _builtins.bool = ...,
+        pending: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["duplicate", b"duplicate", "pending", b"pending"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicate", b"duplicate", "pending", b"pending"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DecideTransactionResponse = DecideTransactionResponse
+Global___DecideTransactionResponse: _TypeAlias = DecideTransactionResponse  # noqa: Y015
 
-@typing.final
-class ListTransactionsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListTransactionsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    topic: builtins.str
+    TOPIC_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
+        topic: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListTransactionsRequest = ListTransactionsRequest
+Global___ListTransactionsRequest: _TypeAlias = ListTransactionsRequest  # noqa: Y015
 
-@typing.final
-class ListTransactionsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListTransactionsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTIONS_FIELD_NUMBER: builtins.int
-    OMITTED_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_PARTITIONS_FIELD_NUMBER: builtins.int
-    omitted: builtins.int
-    unavailable_partitions: builtins.int
-    @property
-    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PendingTransaction]: ...
+    TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_PARTITIONS_FIELD_NUMBER: _builtins.int
+    omitted: _builtins.int
+    unavailable_partitions: _builtins.int
+    @_builtins.property
+    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PendingTransaction]: ...
     def __init__(
         self,
         *,
-        transactions: collections.abc.Iterable[global___PendingTransaction] | None = ...,
-        omitted: builtins.int = ...,
-        unavailable_partitions: builtins.int = ...,
+        transactions: _abc.Iterable[Global___PendingTransaction] | None = ...,
+        omitted: _builtins.int = ...,
+        unavailable_partitions: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["omitted", b"omitted", "transactions", b"transactions", "unavailable_partitions", b"unavailable_partitions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["omitted", b"omitted", "transactions", b"transactions", "unavailable_partitions", b"unavailable_partitions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListTransactionsResponse = ListTransactionsResponse
+Global___ListTransactionsResponse: _TypeAlias = ListTransactionsResponse  # noqa: Y015
 
-@typing.final
-class PendingTransaction(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PendingTransaction(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HANDLE_FIELD_NUMBER: builtins.int
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    HOME_FIELD_NUMBER: builtins.int
-    TO_FIELD_NUMBER: builtins.int
-    MESSAGES_FIELD_NUMBER: builtins.int
-    BYTES_FIELD_NUMBER: builtins.int
-    AGE_FIELD_NUMBER: builtins.int
-    WAITS_FOR_FIELD_NUMBER: builtins.int
-    handle: builtins.str
-    transaction_id: builtins.str
-    home: builtins.str
-    messages: builtins.int
-    bytes: builtins.int
-    waits_for: builtins.str
-    @property
-    def to(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def age(self) -> google.protobuf.duration_pb2.Duration: ...
+    HANDLE_FIELD_NUMBER: _builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    HOME_FIELD_NUMBER: _builtins.int
+    TO_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    AGE_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
+    handle: _builtins.str
+    transaction_id: _builtins.str
+    home: _builtins.str
+    messages: _builtins.int
+    bytes: _builtins.int
+    waits_for: _builtins.str
+    @_builtins.property
+    def to(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def age(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
-        handle: builtins.str = ...,
-        transaction_id: builtins.str = ...,
-        home: builtins.str = ...,
-        to: collections.abc.Iterable[builtins.str] | None = ...,
-        messages: builtins.int = ...,
-        bytes: builtins.int = ...,
-        age: google.protobuf.duration_pb2.Duration | None = ...,
-        waits_for: builtins.str = ...,
+        handle: _builtins.str = ...,
+        transaction_id: _builtins.str = ...,
+        home: _builtins.str = ...,
+        to: _abc.Iterable[_builtins.str] | None = ...,
+        messages: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+        age: _duration_pb2.Duration | None = ...,
+        waits_for: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["age", b"age"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["age", b"age", "bytes", b"bytes", "handle", b"handle", "home", b"home", "messages", b"messages", "to", b"to", "transaction_id", b"transaction_id", "waits_for", b"waits_for"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["age", b"age"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age", b"age", "bytes", b"bytes", "handle", b"handle", "home", b"home", "messages", b"messages", "to", b"to", "transaction_id", b"transaction_id", "waits_for", b"waits_for"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PendingTransaction = PendingTransaction
+Global___PendingTransaction: _TypeAlias = PendingTransaction  # noqa: Y015
