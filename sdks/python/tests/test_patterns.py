@@ -4,12 +4,16 @@ import asyncio
 import gc
 from dataclasses import dataclass
 from queue import Queue
+from typing import TYPE_CHECKING
 
 import pydantic
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, status, texts, until
 
-from quorate import AsyncClient, Client, Message, Request, Retention
+from quorate import AsyncClient, Client, Message, Request, Retention, Step
+
+if TYPE_CHECKING:
+    from quorate import BusCall, SagaCall
 
 
 @dataclass
@@ -121,7 +125,7 @@ def test_a_stream_checks_versions_and_is_read_across_pages(client: Client) -> No
 async def test_each_service_gets_an_event_as_its_annotated_type(client: Client) -> None:
     seen: asyncio.Queue[object] = asyncio.Queue()
 
-    async def bill(order: "Order") -> None:
+    async def bill(order: "Order") -> None:  # noqa: UP037 - the bus must resolve the text
         seen.put_nowait(order)
 
     async with AsyncClient() as aio:
@@ -154,6 +158,22 @@ def test_tasks_wait_for_a_worker_and_follow_their_priority_and_delay(client: Cli
         failed = next(client.reader("shop.failed"))
     assert failed.json() == "not a mail" and "ValidationError" in failed.attributes["quorate.last_error"]
     assert done.empty()
+
+
+def test_a_handler_may_name_types_that_only_type_checkers_import(client: Client) -> None:
+    bus, done = client.bus("shop", "orders"), Queue[tuple[Order, int]]()
+
+    def record(order: Order, call: BusCall | SagaCall) -> None:
+        done.put((order, call.attempt))
+
+    bus.register_task_handler("bill", record)
+    bus.register_action_handler("charge", record)
+    with bus:
+        bus.submit_task("bill", Order(5))
+        assert done.get(timeout=TIMEOUT) == (Order(5), 1)
+
+        bus.start_saga(bus.create_saga("order", [Step("charge")]), "first", Order(7))
+        assert done.get(timeout=TIMEOUT) == (Order(7), 1)
 
 
 def test_the_bus_recreates_a_deleted_topic(client: Client) -> None:

@@ -1,5 +1,6 @@
 """The handler of a bus's request, event or task: its arguments and its own settings."""
 
+import annotationlib
 import inspect
 import typing
 from collections.abc import Callable
@@ -130,21 +131,26 @@ def _planned_time(message: Payload) -> datetime | None:
     """Any publisher can set the attribute, so a value that isn't a time with an offset counts as absent."""
     try:
         time = datetime.fromisoformat(message.attributes["quorate.planned_time"])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
     return time if time.tzinfo else None
+
+
+def signature_of(handler: Callable[..., object]) -> inspect.Signature:
+    """Also accepts a handler whose annotations name types that are imported only for type checkers."""
+    return inspect.signature(handler, annotation_format=annotationlib.Format.FORWARDREF)
 
 
 def _requires_call(function: Callable[..., object], is_allowed: bool) -> bool:
     """Returns true if the handler has a second required parameter. Raises `TypeError` if it can't be called."""
     try:
-        inspect.signature(function).bind(None)
+        signature_of(function).bind(None)
     except ValueError:  # Some built-in functions have no signature.
         pass
     except TypeError:
         if not is_allowed:
             raise
-        inspect.signature(function).bind(None, None)
+        signature_of(function).bind(None, None)
         return True
     return False
 
@@ -152,7 +158,7 @@ def _requires_call(function: Callable[..., object], is_allowed: bool) -> bool:
 def payload_type(handler: Callable[..., object]) -> Any:
     """Returns the annotation of the handler's first parameter, or `None`."""
     try:
-        signature = inspect.signature(handler)
+        signature = signature_of(handler)
     except ValueError:  # Some built-in functions have no signature.
         return None
     signature.bind_partial(None)

@@ -12,8 +12,8 @@ from google.protobuf.message import Message
 
 from . import v1
 from ._admin import AsyncSubscriptions, Retry
-from ._bus_handler import has_policy, payload_type
-from ._cluster import Cluster, M
+from ._bus_handler import has_policy, payload_type, signature_of
+from ._cluster import Cluster
 from ._consumer_name import consumer_name_or_default
 from ._credentials import log
 from ._errors import PermanentError, QuorateError, describe
@@ -190,7 +190,7 @@ class StepWorker:
             report.error = f"the result can't be stored: {error.message}"
             return await self._report(report)
 
-    async def _repeat(self, request: Message, response_type: type[M]) -> tuple[float, M]:
+    async def _repeat[M: Message](self, request: Message, response_type: type[M]) -> tuple[float, M]:
         """Calls also through an outage, because a lost claim or outcome counts as a failed attempt.
 
         Returns a time before the answered request was sent, and the response.
@@ -207,7 +207,7 @@ class StepWorker:
 def _takes_call(function: Callable[..., object]) -> bool:
     """Returns true if the handler has a second required parameter, or one that is named `call`."""
     try:
-        signature = inspect.signature(function)
+        signature = signature_of(function)
     except ValueError:  # Some built-in functions have no signature.
         return False
     second = list(signature.parameters.values())[1:2]
