@@ -4,6 +4,7 @@ import http.client
 import json
 import re
 import socket
+import threading
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -238,6 +239,33 @@ def test_a_fork_waits_until_a_shared_grpc_has_stopped(client: Client, jobs: None
         assert [it.communicate(timeout=TIMEOUT)[0] for it in programs] == ["jobs\n"] * 12
 
 
+class CompletionQueue:
+    """Stands in for gRPC's queue, whose poller thread may outlast its shutdown."""
+
+    __slots__ = ("ended", "wakeup")
+
+    def __init__(self, wakeup: socket.socket) -> None:
+        self.wakeup = wakeup
+        self.ended = threading.Event()
+
+    def _poll_wrapper(self) -> None:
+        self.ended.wait(TIMEOUT)
+
+
+def test_closing_waits_only_for_a_poller_that_grpc_has_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_process, "_RELEASE_SECONDS", TIMEOUT)
+    with socket.socket() as wakeup:
+        queue = CompletionQueue(wakeup)
+        poller = threading.Thread(target=queue._poll_wrapper, daemon=True)
+        poller.start()
+        _process.collect_channels()
+        assert poller.is_alive()
+
+    threading.Timer(0.2, queue.ended.set).start()
+    _process.collect_channels()
+    assert not poller.is_alive()
+
+
 def test_a_thread_that_starts_while_the_threads_are_listed_keeps_a_fork_waiting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -312,7 +340,7 @@ def test_ctrl_c_skips_the_flush_also_with_multiprocessing(jobs: None) -> None:
         assert program.communicate(timeout=TIMEOUT)[0] == "0\n"
 
 
-@pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_a_process_pool_publishes(client: Client, tmp_path: Path, method: str) -> None:
     file = tmp_path / "squares.py"
     file.write_text(f"import multiprocessing; multiprocessing.set_start_method({method!r}, force=True)\n{POOL}")

@@ -29,7 +29,7 @@ import grpc
 from ._credentials import log
 
 KEEPALIVE_TIMEOUT_MS = 5_000
-# How long closing waits for cancelled calls to end, which needs no answer from a node.
+# How long closing waits for cancelled calls and a stopped poller to end, which needs no answer from a node.
 _RELEASE_SECONDS = 1
 # How long a fork waits for gRPC's threads to end after the last client. They stay if the program uses gRPC itself.
 _SHUTDOWN_SECONDS = 5
@@ -132,6 +132,9 @@ def collect_channels() -> None:
     """Stops the poller of a shared libgrpc after the last client. Calls are in reference cycles, and hold channels."""
     if _poller_runs() and not _is_self_contained() and not _has_open_channels():
         gc.collect()
+    # gRPC doesn't always wait for the thread of a poller that it has stopped. A fork would take that for a running one.
+    for poller in filter(_is_ending, _pollers()):
+        poller.join(_RELEASE_SECONDS)
 
 
 def _await_shutdown() -> None:
@@ -195,8 +198,22 @@ def _tasks_of(channels: Iterable[grpc.aio.Channel]) -> list[asyncio.Task[Any]]:
     ]
 
 
+def _pollers() -> list[threading.Thread]:
+    return [it for it in threading.enumerate() if "_poll_wrapper" in it.name]
+
+
 def _poller_runs() -> bool:
-    return any("_poll_wrapper" in it.name for it in threading.enumerate())
+    return bool(_pollers())
+
+
+def _is_ending(poller: threading.Thread) -> bool:
+    """Returns true if gRPC has shut down the poller's completion queue, which closes the sockets of that queue."""
+    target = getattr(poller, "_target", None)
+    # A thread drops its target when that has returned.
+    if target is None:
+        return True
+    members = gc.get_referents(getattr(target, "__self__", None))
+    return any(isinstance(it, socket.socket) and it.fileno() < 0 for it in members)
 
 
 def _no_other_thread_runs() -> bool:
@@ -248,7 +265,9 @@ class _ExtensionFinder:
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
         if name != _EXTENSION:
             return None
-        return importlib.util.spec_from_file_location(name, self._path, loader=ExtensionFileLoader(name, self._path))
+        # mypy's stubs still demand `load_module` of a loader, although Python has removed that method.
+        loader: Any = ExtensionFileLoader(name, self._path)
+        return importlib.util.spec_from_file_location(name, self._path, loader=loader)
 
 
 def _remove_modules() -> dict[str, Any]:
