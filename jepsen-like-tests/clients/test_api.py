@@ -245,7 +245,7 @@ def test_seek_replays_what_was_retained(p):
     assert list(p.publisher.list_topic_snapshots(topic=p.topic)) == [snapshot]
     p.subscriber.seek({"subscription": retaining, "snapshot": snapshot})
     assert data(p.pull(retaining, 2)) == b"1 3"
-    p.subscriber.seek({"subscription": plain, "time": datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=2)})
+    p.subscriber.seek({"subscription": plain, "time": datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=2)})
     p.publish(b"4")
     assert data(p.pull(plain)) == b"4"
     p.subscriber.delete_snapshot(snapshot=snapshot)

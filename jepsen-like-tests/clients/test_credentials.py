@@ -53,7 +53,7 @@ class Certificate:
     def __init__(self, name, issuer=None):
         self.key = ec.generate_private_key(ec.SECP256R1())
         self.name = x509.Name.from_rfc4514_string(f"CN={name}")
-        signer, now, day = issuer or self, datetime.datetime.now(datetime.timezone.utc), datetime.timedelta(days=1)
+        signer, now, day = issuer or self, datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
         hosts = [x509.DNSName("billing.corp"), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]
         builder = x509.CertificateBuilder(signer.name, self.name, self.key.public_key(), 1, now - day, now + day)
         builder = builder.add_extension(x509.BasicConstraints(issuer is None, None), critical=True)

@@ -108,7 +108,7 @@ class User:
     def write(self, name: str, text: str) -> None:
         (self.directory / name).write_text(text)
 
-    def start(self, name: str, command: str | list[str]) -> "Program":
+    def start(self, name: str, command: str | list[str]) -> Program:
         arguments = self.shell(command) if isinstance(command, str) else command
         program = Program(arguments, self.directory / f"{name}.log", self.env)
         self.processes.callback(program.kill)

@@ -5,6 +5,7 @@ import sys
 import tempfile
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 from google.protobuf import descriptor_pb2 as pb
 from google.protobuf import descriptor_pool, message_factory
@@ -76,7 +77,7 @@ def declaration(message: pb.DescriptorProto, field: pb.FieldDescriptorProto) -> 
 
 def routes(pool: descriptor_pool.DescriptorPool, method: pb.MethodDescriptorProto) -> frozenset[str]:
     # Only the pool's own class for options knows the extension.
-    extension = pool.FindExtensionByName("google.api.http")
+    extension: Any = pool.FindExtensionByName("google.api.http")
     options = message_factory.GetMessageClass(extension.containing_type).FromString(method.options.SerializeToString())
     first = options.Extensions[extension]
     found = set()

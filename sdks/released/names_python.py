@@ -12,7 +12,6 @@ import re
 import subprocess
 import sys
 import textwrap
-import types
 import typing
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -153,7 +152,7 @@ def returned(annotation: Any) -> frozenset[str]:
 def alternatives(annotation: Any) -> set[str]:
     """The members of a union, without the names of modules, so that a class may move between private modules."""
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
-    if origin in (typing.Union, types.UnionType):
+    if origin is typing.Union:
         return {it for argument in arguments for it in alternatives(argument)}
     if origin is typing.Literal:
         return set(map(repr, arguments))

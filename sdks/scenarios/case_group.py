@@ -11,7 +11,7 @@ from case import Case
 from programs import LANGUAGES, Programs
 from quorate.testing import DevCluster
 
-Steps = Generator[None, None, None]
+Steps = Generator[None]
 Body = Callable[[Case], Steps | None]
 # The error of each test by its name, or `None` if it has passed.
 Outcomes = dict[str, Exception | None]
@@ -19,7 +19,7 @@ Outcomes = dict[str, Exception | None]
 # More programs that start at once would starve each other on a small machine.
 CASES_AT_ONCE = 6
 ALL_GROUPS_SECONDS_MAX = 1800
-GROUPS: list["CaseGroup"] = []
+GROUPS: list[CaseGroup] = []
 
 
 @dataclass

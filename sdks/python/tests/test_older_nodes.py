@@ -48,7 +48,7 @@ class OlderNode(grpc.GenericRpcHandler):
         async for request in requests:
             if self._failures:
                 await context.abort(self._failures.pop(), "refused by the test")
-            pool: Any = descriptor_pool.Default()  # type: ignore[no-untyped-call]
+            pool: Any = descriptor_pool.Default()
             file = FileDescriptorProto.FromString(
                 pool.FindFileContainingSymbol(request.file_containing_symbol).serialized_pb
             )

@@ -6,13 +6,12 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any, ParamSpec
+from typing import Any
 
 import pytest
 
 from quorate import Client, Delivery, QuorateError, Subscriber
 
-P = ParamSpec("P")
 TIMEOUT = 120
 
 
@@ -23,7 +22,7 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(0.05)
 
 
-def on_event_loop(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def on_event_loop[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     @functools.wraps(test)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
         asyncio.run(asyncio.wait_for(test(*args, **kwargs), TIMEOUT))

@@ -5,7 +5,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Any, Literal, TypedDict, TypeVar, Unpack
+from typing import Any, Literal, TypedDict, Unpack
 
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import Message
@@ -16,9 +16,6 @@ from ._credentials import log
 from ._errors import QuorateError, check_number, error_for
 from ._message import Seconds, Start, duration, position
 from ._waiting import Backoff
-
-T = TypeVar("T")
-M = TypeVar("M", bound=Message)
 
 _FULL_BACKLOG_SECONDS = 1
 
@@ -388,7 +385,7 @@ def request_id() -> str:
     return uuid.uuid4().hex
 
 
-async def _get_or_create(
+async def _get_or_create[T](
     cluster: Cluster,
     kind: Literal["TOPIC", "SUBSCRIPTION"],
     get: Callable[[], Awaitable[T]],
@@ -430,7 +427,7 @@ def _topic(name: str, settings: TopicSettings) -> v1.Topic:
     )
 
 
-def _wire(kind: type[M], /, **fields: Any) -> M:
+def _wire[M: Message](kind: type[M], /, **fields: Any) -> M:
     """Builds a message from settings. Protobuf's own error for a value of the wrong type doesn't name the setting."""
     message = kind()
     for name, value in fields.items():

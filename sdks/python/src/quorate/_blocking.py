@@ -9,7 +9,7 @@ import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
+from typing import Any, Concatenate, Self, Unpack
 
 from ._admin import AsyncSubscriptions, AsyncTopics
 from ._blobs import AsyncBlobs
@@ -30,19 +30,14 @@ from ._schedules import AsyncSchedules
 from ._schemas import AsyncSchemas
 from ._signals import stop_on_signal
 from ._store import PAGE_SIZE_MAX, AsyncStore
-from ._streams import A, AsyncStreams
+from ._streams import Aggregate, AsyncStreams
 from ._subscribe_stream import Settled
 from ._subscriber import AsyncSubscriber
 from ._transaction import AsyncTransaction
 from ._watch import AsyncWatch, Change, Entry
 
-P = ParamSpec("P")
-T = TypeVar("T")
-W = TypeVar("W")
-C = TypeVar("C", bound=AbstractAsyncContextManager[Any, None])
 
-
-def _wait(work: Awaitable[T]) -> T:
+def _wait[T](work: Awaitable[T]) -> T:
     future = submit(work)
     try:
         return future.result()
@@ -50,14 +45,14 @@ def _wait(work: Awaitable[T]) -> T:
         future.cancel()
 
 
-def _on_loop(function: Callable[[], T]) -> T:
+def _on_loop[T](function: Callable[[], T]) -> T:
     async def call() -> T:
         return function()
 
     return _wait(call())
 
 
-async def _next(iterator: AsyncIterator[T]) -> T | None:
+async def _next[T](iterator: AsyncIterator[T]) -> T | None:
     return await anext(iterator, None)
 
 
@@ -73,7 +68,9 @@ def _run_until_signal(work: Coroutine[Any, Any, None], stop: Callable[[], None])
             future.cancel()
 
 
-def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+def _blocking[**P, T](
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Any, P], T]:
     @functools.wraps(method)
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return _wait(method(self._inner, *args, **kwargs))
@@ -81,11 +78,13 @@ def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> 
     return call
 
 
-def _forward(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+def _forward[**P, T](method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     return _factory(method, lambda result: result)
 
 
-def _factory(method: Callable[Concatenate[Any, P], T], wrap: Callable[[T], W]) -> Callable[Concatenate[Any, P], W]:
+def _factory[**P, T, W](
+    method: Callable[Concatenate[Any, P], T], wrap: Callable[[T], W]
+) -> Callable[Concatenate[Any, P], W]:
     @functools.wraps(method)
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> W:
         return wrap(_on_loop(lambda: finish_at_exit(method(self._inner, *args, **kwargs))))
@@ -104,7 +103,7 @@ def _closing(method: Callable[[Any], Coroutine[Any, Any, None]]) -> Callable[[An
     return call
 
 
-class _Wrapper(Generic[T]):
+class _Wrapper[T]:
     def __init__(self, inner: T) -> None:
         self._wrapped = inner
         self._cluster: Cluster = vars(inner)["_cluster"]
@@ -115,7 +114,7 @@ class _Wrapper(Generic[T]):
         return self._wrapped
 
 
-class _Context(_Wrapper[C]):
+class _Context[C: AbstractAsyncContextManager[Any, None]](_Wrapper[C]):
     def __enter__(self) -> Self:
         _wait(self._inner.__aenter__())
         return self
@@ -329,7 +328,7 @@ class Streams(_Wrapper[AsyncStreams]):
     snapshot_checked = _blocking(AsyncStreams.snapshot_checked)
     delete = _blocking(AsyncStreams.delete)
 
-    def load(self, key: str, kind: type[A]) -> tuple[A, str]:
+    def load[A: Aggregate](self, key: str, kind: type[A]) -> tuple[A, str]:
         """Returns an `Aggregate` and the stream's version; see `AsyncStreams.load`. `apply` must not block."""
         return _wait(self._inner.load(key, kind))
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Self, Unpack, cast
+from typing import Any, Self, Unpack, cast
 
 from . import v1
 from ._admin import Retry
@@ -25,9 +25,7 @@ from ._schedules import ScheduleSettings, ScheduleTiming, definition
 from ._subscriber import AsyncSubscriber
 from ._tracing import call_span, with_trace
 from ._waiting import Backoff, Tasks, is_cancelling, time_limit
-
-if TYPE_CHECKING:
-    from ._client import AsyncClient
+lazy from ._client import AsyncClient
 
 # Messages prefetched per concurrent handler call. More would withhold work from idle processes.
 _PREFETCH = 4
@@ -47,7 +45,7 @@ class AsyncBus:
 
     def __init__(
         self,
-        client: "AsyncClient",
+        client: AsyncClient,
         name: str,
         service: str,
         concurrency: int,

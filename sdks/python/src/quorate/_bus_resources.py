@@ -4,21 +4,18 @@ import asyncio
 import math
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from . import v1
 from ._admin import DeadLetter, Retry, TopicSettings
 from ._bus_handler import BusHandler, HandlerOptions
 from ._errors import QuorateError, error_for
-
-if TYPE_CHECKING:
-    from ._client import AsyncClient
+lazy from ._client import AsyncClient
 
 
 class BusResources:
     def __init__(
         self,
-        client: "AsyncClient",
+        client: AsyncClient,
         name: str,
         service: str,
         handlers: Mapping[tuple[str, str], BusHandler],

@@ -6,7 +6,7 @@ import os
 import re
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Self, TypeVar, Unpack
+from typing import Self, Unpack
 
 from google.protobuf.message import Message as ProtobufMessage
 
@@ -14,7 +14,7 @@ from . import v1
 from ._admin import AsyncSubscriptions, AsyncTopics, Exponential, Retry, request_id
 from ._blobs import AsyncBlobs
 from ._bus import AsyncBus
-from ._cluster import Cluster, M
+from ._cluster import Cluster
 from ._consumer import Consumer
 from ._consumer_name import check_consumer_name
 from ._credentials import Authorization, FilePath, Tls, read_text
@@ -35,8 +35,6 @@ from ._subscriber import AsyncSubscriber
 from ._tracing import call_span, with_trace
 from ._transaction import AsyncTransaction
 from ._watch import AsyncWatch
-
-Child = TypeVar("Child", AsyncBus, AsyncPublisher, AsyncReader, AsyncReplier, AsyncSubscriber, AsyncWatch)
 
 _DEFAULT_RETRY = Exponential(0.1, 60)
 _READING_RPCS = ("Get", "List", "Test", "Plan", "Snapshot", "ReadStream", "WhoAmI", "Trace", "Decode", "Diagnose")
@@ -320,7 +318,9 @@ class AsyncClient:
         settings = (concurrency, attempts, retry, partitions, shutdown_timeout, start_timeout, ordered_tasks)
         return self._adopt(AsyncBus(self, name, service, *settings))
 
-    async def call(self, request: ProtobufMessage, response_type: type[M], *, idempotent: bool = False) -> M:
+    async def call[M: ProtobufMessage](
+        self, request: ProtobufMessage, response_type: type[M], *, idempotent: bool = False
+    ) -> M:
         """Calls any unary RPC of `quorate.v1`, such as `call(v1.GetStatusRequest(), v1.GetStatusResponse)`.
 
         An attempt that may have been executed is repeated only if the RPC only reads, if the request has a
@@ -353,7 +353,9 @@ class AsyncClient:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def _adopt(self, child: Child) -> Child:
+    def _adopt[Child: (AsyncBus, AsyncPublisher, AsyncReader, AsyncReplier, AsyncSubscriber, AsyncWatch)](
+        self, child: Child
+    ) -> Child:
         self._cluster.refuse_inherited()
         self._children.add(child)
         return child

@@ -8,7 +8,7 @@ node as soon as the map shows its successor.
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -20,8 +20,6 @@ from ._errors import QuorateError, error_for
 from ._known_fields import REQUESTS_WITH_SETTINGS, check_fields
 from ._leaders import Leaders
 from ._waiting import Backoff
-
-M = TypeVar("M", bound=Message)
 
 _ATTEMPT_SECONDS = 10
 
@@ -47,7 +45,7 @@ class Cluster:
         self.state_of = connections.state_of
         weakref.finalize(self, connections.abandon).atexit = False
 
-    async def call(
+    async def call[M: Message](
         self,
         request: Message,
         response_type: type[M],
@@ -90,7 +88,9 @@ class Cluster:
                 prefer = None
                 await backoff.wait(error)
 
-    async def call_recent(self, request: Message, response_type: type[M], *, timeout: float | None = None) -> M:
+    async def call_recent[M: Message](
+        self, request: Message, response_type: type[M], *, timeout: float | None = None
+    ) -> M:
         """Like `call`, for an idempotent RPC that older nodes lack. They give `NOT_YET_SUPPORTED`."""
         try:
             return await self.call(request, response_type, timeout=timeout)

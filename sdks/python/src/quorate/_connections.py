@@ -447,5 +447,5 @@ async def write(call: Any, request: Message) -> None:
     """Writes to a stream. A failure is ignored, because the next read reports why the stream ended."""
     try:
         await call.write(request)
-    except (_process.runtime.aio.AioRpcError, asyncio.InvalidStateError):
+    except _process.runtime.aio.AioRpcError, asyncio.InvalidStateError:
         pass

@@ -6,7 +6,6 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from . import v1
 from ._cluster import Cluster
@@ -19,9 +18,7 @@ from ._message import duration
 from ._settler import Settler
 from ._subscribe_stream import LEASE_TICK_SECONDS, Lease, SubscribeStream
 from ._waiting import Backoff, Tasks, is_cancelling
-
-if TYPE_CHECKING:
-    from ._worker import Worker
+lazy from ._worker import Worker
 
 # How long each step of closing waits, once the handlers have had their time.
 END_SECONDS = 5

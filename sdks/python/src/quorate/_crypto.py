@@ -23,7 +23,7 @@ def require() -> None:
         raise ImportError("encryption and signatures need the package `cryptography`, or the extra `quorate[envelope]`")
 
 
-def _derive(secret: bytes, salt: bytes) -> tuple["AESGCM", bytes]:
+def _derive(secret: bytes, salt: bytes) -> tuple[AESGCM, bytes]:
     """Returns the message's cipher, and the commitment to its key."""
     derived = HKDF(SHA256(), 64, salt, b"quorate envelope 1").derive(secret)
     return AESGCM(derived[:32]), derived[32:]
@@ -45,7 +45,7 @@ def decrypt(secret: bytes, header: bytes, encrypted: bytes) -> bytes | None:
 
 
 @functools.lru_cache(8)
-def _private_key(seed: bytes) -> "Ed25519PrivateKey":
+def _private_key(seed: bytes) -> Ed25519PrivateKey:
     require()
     return Ed25519PrivateKey.from_private_bytes(seed)
 

@@ -6,16 +6,12 @@ import secrets
 import zlib
 from collections.abc import Callable, Collection
 from dataclasses import KW_ONLY, dataclass
-from typing import ParamSpec, TypeVar
 
 from . import _crypto
 from ._errors import QuorateError, describe
 from ._keyring import ID, Keyring, KeyService
 from ._payload import to_bytes
 from ._threads import to_thread
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _MAGIC, _VERSION = b"QSE", 1
 _SEALED, _COMPRESSED, _SIGNED = 1, 2, 4
@@ -139,7 +135,7 @@ class Opener:
             raise _invalid(f"the signature isn't that of {id}")
         return signer.name
 
-    def _decrypt(self, parts: "_Parts") -> bytes:
+    def _decrypt(self, parts: _Parts) -> bytes:
         if not (key := _ask(self.keyring.key, parts.key_id)):
             text = f"the keyring has no key {parts.key_id}"
             raise QuorateError("ENVELOPE_KEY_MISSING", text, metadata={"key_id": parts.key_id})
@@ -206,14 +202,14 @@ def _check_keyring(keyring: object) -> None:
         raise TypeError(f"the keyring is a {type(keyring).__name__}; it must be a Keyring or a KeyService")
 
 
-def _ask(method: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def _ask[**P, T](method: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     try:
         return method(*args, **kwargs)
     except Exception as error:
         raise _unavailable(f"the key service failed: {describe(error, 256)}") from error
 
 
-async def with_keys(keyring: KeyService, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def with_keys[**P, T](keyring: KeyService, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Runs work that uses a keyring. A key service may block, so it gets a thread."""
     if type(keyring) is Keyring:
         return work(*args, **kwargs)

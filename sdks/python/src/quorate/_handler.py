@@ -36,7 +36,7 @@ class Handler:
             result = await self._await_thread(self._threads, arguments)
             # A lambda may return a coroutine.
             return await result if inspect.isawaitable(result) else result
-        except (Exception, asyncio.CancelledError, GeneratorExit):
+        except Exception, asyncio.CancelledError, GeneratorExit:
             raise
         except BaseException as error:
             # Only in the main thread do these end the program. Elsewhere they would end just the event loop.

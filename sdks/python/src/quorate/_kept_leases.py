@@ -1,14 +1,11 @@
 """Deliveries whose leases have outlasted their stream. Their acks, nacks and extensions are unary calls to any node."""
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from . import v1
 from ._cluster import Cluster
 from ._errors import error_for
 from ._subscribe_stream import Lease, SubscribeStream
-
-R = TypeVar("R", v1.AcknowledgeResponse, v1.NackResponse, v1.ModifyAckDeadlineResponse)
 
 # A nack or an extension is repeated for at least this long, so that it outlasts a change of leader.
 _RETRY_SECONDS_MIN = 5
@@ -57,6 +54,6 @@ async def call_unary(
     return (await cluster.call(extend, v1.ModifyAckDeadlineResponse, timeout=timeout, check=_check_known)).settlements
 
 
-def _check_known(response: R) -> None:
+def _check_known[R: (v1.AcknowledgeResponse, v1.NackResponse, v1.ModifyAckDeadlineResponse)](response: R) -> None:
     if any(it.outcome == v1.Outcome.OUTCOME_UNKNOWN for it in response.settlements):
         raise error_for("COMMIT_UNKNOWN", "the leader changed before the outcome was certain")

@@ -7,13 +7,11 @@ import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from . import _crypto
 from ._credentials import FilePath, log
 from ._errors import QuorateError
-
-K = TypeVar("K", "SealingKey", "Signer")
 
 ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
@@ -153,7 +151,9 @@ def _parse(data: bytes) -> _Contents:
     return contents
 
 
-def _entries(file: Any, name: str, kind: Callable[..., K], required: set[str], optional: set[str]) -> dict[str, K]:
+def _entries[K: (SealingKey, Signer)](
+    file: Any, name: str, kind: Callable[..., K], required: set[str], optional: set[str]
+) -> dict[str, K]:
     if not isinstance(listed := file.get(name, []), list):
         raise ValueError(f"{name} must be a list")  # noqa: TRY004 - the file is wrong, not the caller
     entries: dict[str, K] = {}
@@ -168,7 +168,7 @@ def _entries(file: Any, name: str, kind: Callable[..., K], required: set[str], o
     return entries
 
 
-def _current(file: Any, name: str, entries: dict[str, K]) -> K | None:
+def _current[K: (SealingKey, Signer)](file: Any, name: str, entries: dict[str, K]) -> K | None:
     if (id := file.get(name)) is None:
         return None
     if not isinstance(id, str) or id not in entries:
@@ -181,7 +181,7 @@ def _decode(name: str, value: Any) -> object:
         return value
     try:
         return base64.b64decode(value, validate=True)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError(f"{name} must be base64") from None
 
 

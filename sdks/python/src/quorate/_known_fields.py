@@ -77,7 +77,7 @@ def _used_fields(message: Message) -> Iterator[tuple[str, FieldDescriptor]]:
         yield descriptor.full_name, field
         if field.name == "update_mask":
             # An update's first field is its resource. The mask also names the settings that it removes.
-            resource = descriptor.fields_by_number[1].message_type
+            resource: Any = descriptor.fields_by_number[1].message_type
             yield from ((resource.full_name, it) for it in resource.fields if it.name in value.paths)
         elif field.message_type:
             values = [value] if isinstance(value, Message) else value.values() if isinstance(value, Mapping) else value

@@ -8,7 +8,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Awaitable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from ._bus import AsyncBus
 from ._credentials import log
@@ -17,8 +17,6 @@ from ._publisher import AsyncPublisher
 from ._requests import AsyncReplier
 from ._subscriber import AsyncSubscriber
 
-T = TypeVar("T")
-
 # These are by process id, because a forked child inherits neither the thread nor the owner of a lock.
 _loops: dict[int, tuple[asyncio.AbstractEventLoop, threading.Thread]] = {}
 _locks: dict[int, threading.Lock] = {}
@@ -26,7 +24,7 @@ _consumers: weakref.WeakSet[AsyncBus | AsyncReplier | AsyncSubscriber] = weakref
 _publishers: weakref.WeakSet[AsyncPublisher] = weakref.WeakSet()
 
 
-def submit(work: Awaitable[T]) -> concurrent.futures.Future[T]:
+def submit[T](work: Awaitable[T]) -> concurrent.futures.Future[T]:
     async def run() -> T:
         return await work
 
@@ -41,7 +39,7 @@ def submit(work: Awaitable[T]) -> concurrent.futures.Future[T]:
     return asyncio.run_coroutine_threadsafe(run(), loop)
 
 
-def finish_at_exit(child: T) -> T:
+def finish_at_exit[T](child: T) -> T:
     """Registers a consumer to be closed, or a publisher to be flushed. Call this on the event loop."""
     if isinstance(child, AsyncPublisher):
         _publishers.add(child)
@@ -60,7 +58,7 @@ def _start() -> tuple[asyncio.AbstractEventLoop, threading.Thread]:
             thread.start()
             _loops[os.getpid()] = loop, thread
             if (util := sys.modules.get("multiprocessing.util")) and util.process.parent_process():
-                # A child of `multiprocessing` skips `atexit`. Its other threads still run then, so consumers stay open.
+                # A child of `multiprocessing` drops the `atexit` handlers that it has inherited, such as `_finish`.
                 util.Finalize(None, lambda: submit(_flush()).result(), exitpriority=0)
         return _loops[os.getpid()]
 
@@ -69,7 +67,7 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
     while True:
         try:
             loop.run_forever()
-        except (SystemExit, KeyboardInterrupt):
+        except SystemExit, KeyboardInterrupt:
             log.exception("a task or a callback can't end the program from the client's thread")
 
 
@@ -93,6 +91,6 @@ async def _flush() -> None:
 @atexit.register
 def _finish() -> None:
     # A program that Ctrl-C has ended must not wait any longer.
-    if os.getpid() in _loops and not isinstance(getattr(sys, "last_value", None), KeyboardInterrupt):
+    if os.getpid() in _loops and not isinstance(getattr(sys, "last_exc", None), KeyboardInterrupt):
         submit(_close_consumers()).result()
         submit(_flush()).result()

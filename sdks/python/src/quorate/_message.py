@@ -5,7 +5,7 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Literal, TypedDict, Unpack, overload
 
 from google.protobuf.duration_pb2 import Duration
 
@@ -14,8 +14,6 @@ from ._envelope import Envelope, Opener, Sealer, with_keys
 from ._errors import QuorateError, error_for, is_number
 from ._payload import from_json, to_bytes
 from ._tracing import with_trace
-
-T = TypeVar("T")
 
 Seconds = float | timedelta
 Start = Literal["earliest", "latest"] | int | datetime
@@ -149,7 +147,7 @@ class Payload:
     @overload
     def json(self) -> Any: ...
     @overload
-    def json(self, target: type[T]) -> T: ...
+    def json[T](self, target: type[T]) -> T: ...
     def json(self, target: Any = None) -> Any:
         """Parses the data as JSON, and converts it to `target`: a dataclass, a Pydantic model, `list[Order]`, ...
 

@@ -116,7 +116,7 @@ def _convert(value: Any, target: Any, path: str) -> Any:
         return _convert(value, target.__supertype__, path)
     kind: Any = typing.get_origin(target) or target
     arguments = typing.get_args(target)
-    if kind in (typing.Union, types.UnionType):
+    if kind is typing.Union:
         return _convert_union(value, target, path)
     if type(value) is not kind and isinstance(kind, type) and issubclass(kind, ProtobufMessage):
         try:
@@ -154,7 +154,7 @@ def _convert(value: Any, target: Any, path: str) -> Any:
                 return kind(str(value))
             if isinstance(kind, enum.EnumType):
                 return kind(value)
-        except (ValueError, ArithmeticError):
+        except ValueError, ArithmeticError:
             pass
     raise ValueError(f"{path} is {value!r:.80}; expected {target.__name__ if target is kind else target}")
 
@@ -216,7 +216,7 @@ def _is_written_as(record: object, name: str, value: object) -> bool:
     """Returns true if a field has this JSON form already. Its own value may have types that its annotation lacks."""
     try:
         return bool(json.loads(to_json(getattr(record, name))) == value)
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         return False
 
 

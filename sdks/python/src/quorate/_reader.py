@@ -30,7 +30,7 @@ class AsyncReader:
     After a failover it resumes without a gap or a repeat. It stops fetching when it is closed or dropped.
     """
 
-    def __init__(self, fetcher: "Fetcher") -> None:
+    def __init__(self, fetcher: Fetcher) -> None:
         self._fetcher, self._cluster = fetcher, fetcher.cluster
         weakref.finalize(self, _abandon, fetcher).atexit = False
 
@@ -62,7 +62,7 @@ class AsyncReader:
         return await self._fetcher.next()
 
 
-def _abandon(fetcher: "Fetcher") -> None:
+def _abandon(fetcher: Fetcher) -> None:
     if fetcher.loop and fetcher.cluster.is_open():
         with suppress(RuntimeError):  # The event loop is closed.
             fetcher.loop.call_soon_threadsafe(fetcher.stop)

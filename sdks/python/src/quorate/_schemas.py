@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
@@ -165,7 +165,9 @@ def _put_request(
         if definition or descriptor_set or message_name:
             raise ValueError("with message_type, definition, descriptor_set and message_name must be empty")
         descriptor = message_type.DESCRIPTOR
-        descriptor_set, message_name = _descriptor_set(descriptor.file), descriptor.full_name
+        # The stubs declare the native and the pure descriptor as unrelated classes, which have the same members.
+        file = cast(FileDescriptor, descriptor.file)
+        descriptor_set, message_name = _descriptor_set(file), descriptor.full_name
     return v1.PutSchemaRequest(
         name=name,
         type=_TYPES[type],

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from . import v1
 from ._credentials import log
@@ -11,9 +10,7 @@ from ._kept_leases import KeptLeases, call_unary
 from ._message import duration
 from ._subscribe_stream import ACK_IDS_MAX, OUTCOMES, Lease, Settled, SubscribeStream
 from ._waiting import Tasks
-
-if TYPE_CHECKING:
-    from ._consumer import Consumer
+lazy from ._consumer import Consumer
 
 # Looking up a value of an enum is too slow to do for each message.
 _ACK, _NACK = v1.Action.ACTION_ACK, v1.Action.ACTION_NACK
@@ -22,7 +19,7 @@ _LOST = (Settled.LEASE_LOST, Settled.SEEKED)
 
 
 class Settler:
-    def __init__(self, consumer: "Consumer") -> None:
+    def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer
         # The open streams, and the values of `_kept`.
         self.streams: set[SubscribeStream] = set()

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from . import v1
 from ._admin import request_id
-from ._cluster import Cluster, M
+from ._cluster import Cluster
 from ._errors import QuorateError, check_range, error_for
 from ._payload import to_bytes
 from ._watch import AsyncWatch, Entry, Follower
@@ -106,7 +106,9 @@ class AsyncStore:
             raise replace(error_for("NOT_YET_SUPPORTED", text), metadata={"field": "by_revision"})
         return [Entry(wire) for wire in page.entries], page.next_page_token or None
 
-    async def _write(self, request: v1.PutValueRequest | v1.DeleteValueRequest, response_type: type[M]) -> M:
+    async def _write[M: (v1.PutValueResponse, v1.DeleteValueResponse)](
+        self, request: v1.PutValueRequest | v1.DeleteValueRequest, response_type: type[M]
+    ) -> M:
         leader = self._cluster.leader_of_key(self._name, request.key)
         try:
             return await self._cluster.call(request, response_type, prefer=leader)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import ClassVar, Protocol, TypeVar
+from typing import ClassVar, Protocol
 
 from . import v1
 from ._admin import AsyncTopics, Retention, request_id
@@ -29,9 +29,6 @@ class Aggregate(Protocol):
 
     def apply(self, event: ReceivedMessage, /) -> None:
         """Applies the next event."""
-
-
-A = TypeVar("A", bound=Aggregate)
 
 
 class AsyncStreams:
@@ -77,7 +74,7 @@ class AsyncStreams:
         page = await self._page(key, "", last=True)
         return await self._event(page.events[0]) if page.events else None, page.version
 
-    async def load(self, key: str, kind: type[A]) -> tuple[A, str]:
+    async def load[A: Aggregate](self, key: str, kind: type[A]) -> tuple[A, str]:
         """Returns an `Aggregate`, from its newest snapshot and the later events, and the stream's version.
 
         `OFFSET_OUT_OF_RANGE`: retention may have removed events that the state needs.
@@ -132,7 +129,7 @@ class AsyncStreams:
         reply = await self._cluster.call(request, v1.DeleteStreamResponse, idempotent=expected not in ("any", ""))
         return reply.deleted
 
-    def _snapshots(self) -> "AsyncStreams":
+    def _snapshots(self) -> AsyncStreams:
         return AsyncStreams(self._cluster, f"{self._topic}.snapshots", self._sealer, self._opener)
 
     async def _store_snapshot(self, key: str, message: Message) -> None:
@@ -144,7 +141,7 @@ class AsyncStreams:
             await self._cluster.refresh()
         await snapshots.append(key, message, expected="any")
 
-    async def _newest_snapshot(self, key: str, kind: type[A]) -> tuple[A, str] | None:
+    async def _newest_snapshot[A: Aggregate](self, key: str, kind: type[A]) -> tuple[A, str] | None:
         # The map is checked locally. A request for a missing topic would involve the metadata group in every load.
         await self._cluster.topic(self._topic)
         snapshots = self._snapshots()

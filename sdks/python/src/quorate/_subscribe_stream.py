@@ -56,7 +56,7 @@ class KeyBatch:
 class Lease:
     """A delivery that is prefetched, in a handler, or waiting for the outcome of its ack or nack."""
 
-    stream: "SubscribeStream"
+    stream: SubscribeStream
     wire: v1.Delivery
     number: int
     size: int
@@ -71,7 +71,7 @@ class Lease:
     # The nack without its ack id, and the place of the ack or nack among those of the subscriber.
     nack: v1.Nack | None = None
     turn: int = 0
-    outcome: "asyncio.Future[Settled] | None" = None
+    outcome: asyncio.Future[Settled] | None = None
     lost: bool = False
     # Its stream has settled it, but its handler still runs. The broker accepts an ack until it redelivers the message.
     is_returned: bool = False
@@ -82,7 +82,7 @@ class Lease:
     is_last_retry: bool = False
     answered: asyncio.Event | None = None
     # The stream that withholds its credit, because it was recalled and is still in the prefetch queue.
-    withheld_at: "SubscribeStream | None" = None
+    withheld_at: SubscribeStream | None = None
 
     def is_valid(self) -> bool:
         revoked = self.batch is not None and self.number >= self.batch.revoked_from

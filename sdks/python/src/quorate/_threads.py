@@ -10,10 +10,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from queue import SimpleQueue
-from typing import Any, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any
 
 
 class NoThreadError(RuntimeError):
@@ -28,7 +25,7 @@ class DaemonThreads:
         self._calls: SimpleQueue[tuple[Future[Any], Callable[[], object]] | None] = SimpleQueue()
         self._unfinished: set[Future[Any]] = set()
 
-    def submit(self, function: Callable[[], T]) -> Future[T]:
+    def submit[T](self, function: Callable[[], T]) -> Future[T]:
         if self._started <= len(self._unfinished) and self._started < self._size:
             try:
                 threading.Thread(target=self._work, name=f"quorate_{self._started}", daemon=True).start()
@@ -62,7 +59,7 @@ def _run(future: Future[Any], function: Callable[[], object]) -> None:
             future.set_exception(error)
 
 
-async def to_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+async def to_thread[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Like `asyncio.to_thread`, but also works after the main thread has ended."""
     call = functools.partial(contextvars.copy_context().run, lambda: function(*args, **kwargs))
     try:

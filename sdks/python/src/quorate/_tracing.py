@@ -90,7 +90,7 @@ def process_span(destination: str, attributes: Mapping[str, str]) -> AbstractCon
         return stack.pop_all()
 
 
-def _start(operation: str, destination: str, parent: "context.Context | None") -> "trace.Span":
+def _start(operation: str, destination: str, parent: context.Context | None) -> trace.Span:
     return trace.get_tracer("quorate").start_span(
         f"{operation} {destination}",
         parent,

@@ -68,7 +68,7 @@ class AsyncWatch:
     when it is closed or dropped.
     """
 
-    def __init__(self, follower: "Follower") -> None:
+    def __init__(self, follower: Follower) -> None:
         self._follower, self._cluster = follower, follower.cluster
         weakref.finalize(self, follower.abandon).atexit = False
 
