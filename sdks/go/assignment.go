@@ -153,16 +153,14 @@ func (a *assignment) assign(ctx context.Context, streams *sync.WaitGroup) (wakeA
 		for _, index := range partitions {
 			a.partitions[index].stream = s
 		}
-		streams.Add(1)
-		go func() {
-			defer streams.Done()
+		streams.Go(func() {
 			defer cancel()
 			err := a.serve(ctx, s)
 			if ctx.Err() != nil {
 				err = nil
 			}
 			s.ended(err)
-		}()
+		})
 	}
 	return wakeAt, isFinished
 }

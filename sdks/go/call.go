@@ -106,8 +106,8 @@ type recentConn struct{ retryingConn }
 
 func (r recentConn) Invoke(ctx context.Context, method string, in, out any, options ...grpc.CallOption) error {
 	err := r.retryingConn.Invoke(ctx, method, in, out, options...)
-	var failure *Error
-	if errors.As(err, &failure) && failure.Reason == ErrUnrecognised && status.Code(err) == codes.Unimplemented {
+	failure, ok := errors.AsType[*Error](err)
+	if ok && failure.Reason == ErrUnrecognised && status.Code(err) == codes.Unimplemented {
 		return newError(ErrNotYetSupported, "the node runs an older version, which doesn't know %s", path.Base(method)).
 			withExecuted(failure.Executed == MaybeExecuted)
 	}

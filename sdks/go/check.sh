@@ -1,6 +1,6 @@
 #!/bin/sh
 # Checks the Go module: generated files, formatting, go vet, and the tests against nodes of the program in QUORATE_BIN.
-# Needs Go 1.24 or later. Arguments go to `go test`, such as `-run TestPublish` or `-race`.
+# Needs Go 1.27 or later. Arguments go to `go test`, such as `-run TestPublish` or `-race`.
 set -eu
 
 fail() {
@@ -8,7 +8,7 @@ fail() {
   exit 1
 }
 
-command -v go > /dev/null || fail "install Go 1.24 or later: golang-go on Debian 13, or from https://go.dev/dl."
+command -v go > /dev/null || fail "install Go 1.27 or later from https://go.dev/dl."
 [ -x "${QUORATE_BIN:-}" ] || fail "set QUORATE_BIN to the path of the program quorate."
 # The tests run in other directories.
 QUORATE_BIN=$(cd "$(dirname "$QUORATE_BIN")" && pwd)/$(basename "$QUORATE_BIN")

@@ -113,7 +113,7 @@ func (k *consumer) finish(r *handlerRun, err error) {
 
 func nackFor(err error) *pb.Nack {
 	nack := &pb.Nack{Error: errorText(err, nackErrorBytesMax), DeadLetter: errors.As(err, new(*deadLetter))}
-	if retry := (*retryAfter)(nil); errors.As(err, &retry) {
+	if retry, ok := errors.AsType[*retryAfter](err); ok {
 		nack.Pause = durationpb.New(retry.pause)
 	}
 	return nack

@@ -35,15 +35,13 @@ func countFailures(calls int, call func(number int) error) int {
 	var started, failures atomic.Int64
 	var callers sync.WaitGroup
 	for range 8 {
-		callers.Add(1)
-		go func() {
-			defer callers.Done()
+		callers.Go(func() {
 			for number := int(started.Add(1)); number <= calls; number = int(started.Add(1)) {
 				if call(number) != nil {
 					failures.Add(1)
 				}
 			}
-		}()
+		})
 	}
 	callers.Wait()
 	return int(failures.Load())

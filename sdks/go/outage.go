@@ -46,8 +46,8 @@ func (c *Client) waitOut(ctx context.Context, kind, name string, calls func() er
 	var outage outageLog
 	for since, pauses := time.Now(), (backoff{}); ; {
 		err := calls()
-		var failure *Error
-		if !errors.As(err, &failure) || !failure.retryable && failure.Reason != ErrDeadlineExceeded {
+		failure, ok := errors.AsType[*Error](err)
+		if !ok || !failure.retryable && failure.Reason != ErrDeadlineExceeded {
 			return err
 		}
 		outage.warn(c, since, failure, kind, name)

@@ -243,8 +243,8 @@ func (b *Bus) repeat(ctx context.Context, call func(context.Context) error) erro
 		try, cancel := context.WithTimeout(ctx, timeout)
 		err := call(try)
 		cancel()
-		var cause *quorate.Error
-		if !errors.As(err, &cause) {
+		cause, ok := errors.AsType[*quorate.Error](err)
+		if !ok {
 			return err
 		}
 		executed = executed || cause.Executed == quorate.MaybeExecuted
@@ -262,8 +262,8 @@ func (b *Bus) repeat(ctx context.Context, call func(context.Context) error) erro
 }
 
 func isTemporary(err error) bool {
-	var cause *quorate.Error
-	return errors.As(err, &cause) && (cause.Retryable() || errors.Is(err, context.DeadlineExceeded))
+	cause, ok := errors.AsType[*quorate.Error](err)
+	return ok && (cause.Retryable() || errors.Is(err, context.DeadlineExceeded))
 }
 
 // sleep returns false if the context ends first.

@@ -125,12 +125,10 @@ func (b *Bus) takeSteps(ctx context.Context, h *handler, ready func()) error {
 	start := func(tokens []string) {
 		for _, token := range tokens {
 			slots <- struct{}{}
-			running.Add(1)
-			go func() {
-				defer running.Done()
+			running.Go(func() {
 				defer func() { <-slots }()
 				b.attempt(working, h, token, ctx.Err() != nil)
-			}()
+			})
 		}
 	}
 	start(first)

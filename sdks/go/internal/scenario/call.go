@@ -35,7 +35,7 @@ func call(ctx context.Context, timeout time.Duration) {
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		words := append(strings.Fields(lines.Text()), "")
 		result, err := c.call(ctx, words[0], words[1], words[2])
-		if failure := (*quorate.Error)(nil); errors.As(err, &failure) {
+		if failure, ok := errors.AsType[*quorate.Error](err); ok {
 			fmt.Println("error", failure.Reason)
 		} else {
 			fmt.Println(strings.TrimSpace("ok " + must(result, err)))

@@ -55,11 +55,9 @@ func publish(ctx context.Context, client *quorate.Client, arguments []string) {
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		key, data, _ := strings.Cut(lines.Text(), " ")
 		receipt := must(publisher.Send(ctx, quorate.Message{OrderingKey: key, Data: []byte(data)}))
-		unconfirmed.Add(1)
-		go func() {
-			defer unconfirmed.Done()
+		unconfirmed.Go(func() {
 			fmt.Println(data, must(receipt.Wait(ctx)).ID)
-		}()
+		})
 	}
 	check(publisher.Close(ctx))
 	unconfirmed.Wait()
@@ -72,7 +70,7 @@ func read(ctx context.Context, client *quorate.Client, arguments []string) {
 		options = append(options, quorate.OpenedBy(opener))
 	}
 	for message, err := range must(client.NewReader(ctx, arguments[0], options...)).Messages(ctx) {
-		if failure := (*quorate.Error)(nil); errors.As(err, &failure) {
+		if failure, ok := errors.AsType[*quorate.Error](err); ok {
 			fmt.Println(failure.Reason)
 		} else {
 			fmt.Println(string(message.Data))
