@@ -199,3 +199,17 @@ fn a_filter_sees_the_pubsub_attributes_of_a_dead_letter() {
     assert_eq!(render(has_source, ""), "false", "other messages don't have them");
     assert_eq!(evaluate("dead", "bills", "size(attributes)"), "3", "other expressions don't see them");
 }
+
+#[test]
+fn unusual_operands_give_the_results_of_standard_cel() {
+    assert_rendered(
+        r#"{"none": null, "list": [1], "map": {"a": 1}, "text": "NaN", "span": "4.35m"}"#,
+        &[
+            ("json.none in json.map || json.list in json.map", "false"),
+            ("double(json.text) < 1 || double(json.text) >= 1", "false"),
+            ("duration(json.span).getSeconds()", "261"),
+        ],
+    );
+    let template = Template::compile("json.list + json.map").expect("valid");
+    assert!(template.apply(&Message::sample(&record(r#"{"list": [1], "map": {"a": 1}}"#))).is_err());
+}
