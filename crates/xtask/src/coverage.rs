@@ -4,9 +4,10 @@ use crate::programs::TestProgram;
 use crate::setup;
 use crate::steps::{Done, Failure, Steps, output, run};
 use crate::suites::{Selection, table};
+use crate::toolchain::provide_llvm_tools;
 use crate::workspace::Workspace;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
 
@@ -29,9 +30,7 @@ pub(crate) fn measure() -> Result<(), Failure> {
     let directory = workspace.target.join("coverage");
     let mut steps = Steps::new(7);
     setup::prepare_build(&mut workspace, &mut steps)?;
-    steps.run("LLVM's tools", || {
-        run(workspace.command("rustup").args(["component", "add", "llvm-tools"]), "This needs Rust from rustup.")
-    })?;
+    steps.run("LLVM's tools", || provide_llvm_tools(&workspace).map(|_| Done::Passed))?;
     instrument(&mut workspace, &directory).map_err(|error| unwritable(&directory, &error))?;
     // The simulation is much slower with counters, and the examples in doc comments get none. The releases' tests
     // repeat those of the SDKs, and counters would exceed the budget of the program's size.
@@ -64,7 +63,7 @@ fn instrument(workspace: &mut Workspace, directory: &Path) -> io::Result<()> {
 
 /// Merges the counters, prints a table, and writes the lines that were not executed.
 fn report(workspace: &Workspace, tests: &[TestProgram], directory: &Path) -> Result<Done, Failure> {
-    let tools = llvm_tools(workspace)?;
+    let tools = provide_llvm_tools(workspace)?;
     let merged = directory.join("merged.profdata");
     let advice = "Read the error above.";
     let mut merge = Command::new(tools.join("llvm-profdata"));
@@ -88,12 +87,6 @@ fn report(workspace: &Workspace, tests: &[TestProgram], directory: &Path) -> Res
     }
     let what = format!("The tests execute {:.1} % of the lines; the minimum is {PERCENT_MIN} %.", report.percent());
     Err(Failure::new(what, "Test what that file lists."))
-}
-
-/// The directory with the tools of the compiler's own LLVM. Other versions may not read its counters.
-fn llvm_tools(workspace: &Workspace) -> Result<PathBuf, Failure> {
-    let libraries = output(workspace.command("rustc").args(["--print", "target-libdir"]))?;
-    Ok(Path::new(libraries.trim()).with_file_name("bin"))
 }
 
 fn unwritable(directory: &Path, error: &io::Error) -> Failure {

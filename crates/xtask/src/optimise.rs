@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use crate::steps::{Failure, Steps, output, run};
 use crate::tasks::BUILD_ADVICE;
-use crate::toolchain::Toolchain;
+use crate::toolchain::{Toolchain, provide_llvm_tools};
 use crate::workspace::Workspace;
 use crate::{rocksdb, setup, tools};
 
@@ -32,10 +32,11 @@ pub(crate) fn build(workspace: &mut Workspace, steps: &mut Steps) -> Result<Path
     steps.run("tools", || {
         setup::require(workspace, &[&tools::FOR_BUILDING[..], &[tools::CURL, tools::KCAT]].concat())?;
         let toolchain = Toolchain::provide(workspace)?;
-        provided = Some((rocksdb::compiled_with(workspace, &toolchain.cxx())?, toolchain));
+        let llvm_tools = provide_llvm_tools(workspace)?;
+        provided = Some((rocksdb::compiled_with(workspace, &toolchain.cxx())?, toolchain, llvm_tools));
         rocksdb::provide(workspace)
     })?;
-    let (library, toolchain) = provided.expect("the step has passed");
+    let (library, toolchain, llvm_tools) = provided.expect("the step has passed");
 
     let compile = |flag: String| {
         let mut cargo = workspace.cargo(&["build", "--locked", "--workspace", "--bin", "quorate", "--release"]);
@@ -58,7 +59,7 @@ pub(crate) fn build(workspace: &mut Workspace, steps: &mut Steps) -> Result<Path
     })?;
 
     steps.run("profile", || {
-        let mut merge = workspace.command(toolchain.profdata());
+        let mut merge = workspace.command(llvm_tools.join("llvm-profdata"));
         run(merge.args(["merge", "--output"]).arg(&profile).arg(&counters), "The training has left no counters.")
     })?;
     steps.run("optimised build", || compile(format!("-Cprofile-use={}", profile.display())))?;

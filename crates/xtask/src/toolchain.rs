@@ -1,5 +1,5 @@
 //! The C and C++ compilers of a release, from conda-forge. They link against an old glibc, and put the C++ library into
-//! the binary (docs/design/builds.md).
+//! the binary (docs/design/builds.md). LLVM's tools come from rustup.
 
 use std::env::consts::ARCH;
 use std::fs;
@@ -13,7 +13,7 @@ use crate::workspace::Workspace;
 
 /// The oldest glibc on which a released binary runs. RHEL 8 has it.
 const GLIBC: &str = "2.28";
-const GCC: u32 = 12;
+const GCC: u32 = 16;
 
 /// A subdirectory that has only the static C++ library. The linker searches it first.
 const STATIC_LIBRARIES: &str = "static";
@@ -28,23 +28,20 @@ pub(crate) struct Toolchain {
 impl Toolchain {
     /// Installs the toolchain into the cache, unless it is there.
     pub(crate) fn provide(workspace: &Workspace) -> Result<Toolchain, Failure> {
-        let rustc = output(workspace.command("rustc").arg("-vV"))?;
-        let llvm = llvm_major(&rustc)
-            .ok_or_else(|| Failure::new("`rustc -vV` names no version of LLVM.", "Use a compiler from rustup."))?;
-        let directory = workspace.cache.join("toolchain").join(format!("glibc-{GLIBC}-gcc-{GCC}-llvm-{llvm}"));
+        let directory = workspace.cache.join("toolchain").join(format!("glibc-{GLIBC}-gcc-{GCC}"));
         let toolchain = Toolchain { directory };
         if !toolchain.directory.join(SPECS).is_file() {
-            toolchain.install(workspace, llvm)?;
+            toolchain.install(workspace)?;
         }
         Ok(toolchain)
     }
 
-    fn install(&self, workspace: &Workspace, llvm: u32) -> Result<(), Failure> {
+    fn install(&self, workspace: &Workspace) -> Result<(), Failure> {
         let platform = if ARCH == "x86_64" { "64" } else { ARCH };
         let mut create = workspace.command("micromamba");
         create.args(["create", "--quiet", "--yes", "--channel", "conda-forge", "--prefix"]).arg(&self.directory);
         create.arg(format!("gxx_impl_linux-{platform}={GCC}")).arg(format!("sysroot_linux-{platform}={GLIBC}"));
-        run(create.arg(format!("llvm-tools={llvm}")), "The compilers of a release are installed with micromamba.")?;
+        run(&mut create, "The compilers of a release are installed with micromamba.")?;
 
         let library = output(workspace.command(self.cxx()).arg("-print-file-name=libstdc++.a"))?;
         let specs = output(workspace.command(self.cxx()).arg("-dumpspecs"))?;
@@ -69,11 +66,6 @@ impl Toolchain {
         self.program("g++")
     }
 
-    /// Only `llvm-profdata` of rustc's own version of LLVM is sure to read its counters.
-    pub(crate) fn profdata(&self) -> PathBuf {
-        self.directory.join("bin/llvm-profdata")
-    }
-
     /// Makes `cargo` compile and link for `target` with this toolchain, and pass `flag` to rustc.
     pub(crate) fn configure(&self, cargo: &mut Command, target: &str, flag: String) {
         let flags = [
@@ -88,16 +80,9 @@ impl Toolchain {
     }
 }
 
-fn llvm_major(text: &str) -> Option<u32> {
-    text.split_once("LLVM version: ")?.1.split('.').next()?.parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_version_of_llvm_is_read_from_the_compiler() {
-        assert_eq!(["release: 1.95.0\nLLVM version: 22.1.2\n", "release: 1.95.0\n"].map(llvm_major), [Some(22), None]);
-    }
+/// Installs the tools of rustc's own LLVM, and returns their directory. Other versions may not read rustc's counters.
+pub(crate) fn provide_llvm_tools(workspace: &Workspace) -> Result<PathBuf, Failure> {
+    run(workspace.command("rustup").args(["component", "add", "llvm-tools"]), "This needs Rust from rustup.")?;
+    let libraries = output(workspace.command("rustc").args(["--print", "target-libdir"]))?;
+    Ok(Path::new(libraries.trim()).with_file_name("bin"))
 }
