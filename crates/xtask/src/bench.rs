@@ -130,7 +130,7 @@ impl Bench {
         let mut workspace = Workspace::find()?;
         let (profile, _) = self.profile();
         let (older, secure) = match &self.measurement {
-            Measurement::Compare(compare) => (Some(&compare.from).filter(|_| !compare.secure), compare.secure),
+            Measurement::Compare(compare) => ((!compare.secure).then_some(&compare.from), compare.secure),
             _ => (None, false),
         };
 

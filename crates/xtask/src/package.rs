@@ -72,7 +72,7 @@ impl Package {
     }
 
     fn require_tools(&self, workspace: &Workspace) -> Result<Done, Failure> {
-        let mut wanted = vec![tools::DPKG_DEV, tools::PYTHON];
+        let mut wanted = vec![tools::DPKG_DEV, tools::ANY_PYTHON];
         wanted.extend(tools::FOR_PACKAGE_TESTS.into_iter().filter(|_| !self.no_tests));
         if !self.no_tests {
             run(workspace.command("helm").args(["version", "--short"]), "Install Helm, or run `.ci/install-tools`.")?;

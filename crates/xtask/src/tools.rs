@@ -57,18 +57,25 @@ pub(crate) const SCRIPT: Tool = program("script", "bsdutils");
 pub(crate) const MKFS: Tool = program("mkfs.ext4", "e2fsprogs");
 pub(crate) const BROWSER: Tool =
     Tool { probe: "chromedriver --version", ..program("chromedriver", "chromium chromium-driver") };
-pub(crate) const PYTHON: Tool =
-    Tool { probe: "python3 -c 'import ensurepip, venv'", ..program("python3 with venv", "python3 python3-venv") };
+/// The scripts that inject faults or make the Debian package also run with Debian's older Python.
+pub(crate) const ANY_PYTHON: Tool = program("python3", "python3");
+pub(crate) const PYTHON: Tool = Tool {
+    probe: "python3 -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 15))'",
+    ..manual("Python 3.15 or later, with venv", "from python.org or conda-forge")
+};
 pub(crate) const GO: Tool = Tool {
-    probe: r"go env GOVERSION | grep -E '^go1\.(2[4-9]|[3-9][0-9]|[0-9]{3})'",
-    ..manual("Go 1.24 or later", "golang-go on Debian 13, or from go.dev")
+    probe: r"go env GOVERSION | grep -E '^go1\.(2[7-9]|[3-9][0-9]|[0-9]{3})'",
+    ..manual("Go 1.27 or later", "from go.dev")
 };
 pub(crate) const PROMETHEUS: Tool = Tool {
     name: "prometheus",
     probe: "command -v prometheus && command -v promtool",
     source: Source::Unpacked("prometheus"),
 };
-pub(crate) const NODE: Tool = Tool { probe: "command -v node && command -v npm", ..program("node", "nodejs npm") };
+pub(crate) const NODE: Tool = Tool {
+    probe: "command -v npm && node -e 'process.exit(Number(parseInt(process.versions.node) < 26))'",
+    ..manual("Node.js 26 or later, with npm", "from nodejs.org")
+};
 pub(crate) const POSTGRES: Tool =
     Tool { probe: "command -v psql && ls /usr/lib/postgresql/*/bin/initdb", ..program("PostgreSQL", "postgresql") };
 pub(crate) const GRPC: Tool = Tool {
@@ -87,7 +94,7 @@ pub(crate) const IP: Tool = program("ip", "iproute2");
 pub(crate) const FOR_FAULTS: [Tool; 7] = [
     IP,
     MKFS,
-    PYTHON,
+    ANY_PYTHON,
     program("nft", "nftables"),
     program("ethtool", "ethtool"),
     program("strace", "strace"),
@@ -101,7 +108,7 @@ pub(crate) const FOR_PACKAGE_TESTS: [Tool; 4] =
 pub(crate) const MYPY: Tool = Tool { probe: "mypy --version", ..program("mypy", "mypy") };
 pub(crate) const SHELLCHECK: Tool = program("shellcheck", "shellcheck");
 pub(crate) const TSC: Tool = program("tsc", "node-typescript");
-pub(crate) const MAVEN: Tool = manual("mvn", "Maven, with Java 17");
+pub(crate) const MAVEN: Tool = manual("mvn", "Maven 3.10, with Java 25");
 pub(crate) const CARGO_DENY: Tool = manual("cargo-deny", "`.ci/install-tools` installs it");
 pub(crate) const SEMVER_CHECKS: Tool = manual("cargo-semver-checks", "`cargo install --locked cargo-semver-checks`");
 pub(crate) const RUFF: Tool = Tool { name: "ruff", ..CARGO_DENY };
@@ -174,6 +181,6 @@ mod tests {
             let probe = format!("go() {{ echo {version}; }}; {}", GO.probe).leak();
             Tool { probe, ..GO }.is_present(&Workspace::find().expect("a clone"))
         };
-        assert_eq!(["go1.24.4", "go1.100", "go1.9.7", "go1.19", ""].map(is_recent), [true, true, false, false, false]);
+        assert_eq!(["go1.27.5", "go1.100", "go1.9.7", "go1.26", ""].map(is_recent), [true, true, false, false, false]);
     }
 }

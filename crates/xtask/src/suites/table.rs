@@ -2,7 +2,8 @@
 
 use super::queue::Sharing;
 use crate::tools::{
-    self, BROWSER, CURL, GO, GRPC, IP, JQ, KCAT, MAVEN, MKFS, NODE, OPENSSL, POSTGRES, PROMETHEUS, PYTHON, SCRIPT, Tool,
+    self, ANY_PYTHON, BROWSER, CURL, GO, GRPC, IP, JQ, KCAT, MAVEN, MKFS, NODE, OPENSSL, POSTGRES, PROMETHEUS, PYTHON,
+    SCRIPT, Tool,
 };
 use Target::{Bin, Lib, Test};
 
@@ -245,7 +246,7 @@ pub(crate) const EXTENDED: &[Suite] = &[
                 programs: QUORATE,
                 ..all(Test("quorate-jepsen", "chaos")).shares(Sharing::HeavyLoad)
             },
-            some(STORAGE, &["disk::mounted::"]).needs(&[MKFS, PYTHON]),
+            some(STORAGE, &["disk::mounted::"]).needs(&[MKFS, ANY_PYTHON]),
         ],
     },
     Suite {
