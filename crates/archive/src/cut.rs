@@ -171,7 +171,8 @@ impl Cluster {
         }
 
         let (now, _) = self.map().await?;
-        Ok(Some(cut).filter(|_| !originals.iter().any(|it| it.has_grown_in(&now))))
+        let has_grown = originals.iter().any(|it| it.has_grown_in(&now));
+        Ok((!has_grown).then_some(cut))
     }
 
     /// Reads, for each partition of a dead-letter topic, the state of the subscription that marks its redriven dead

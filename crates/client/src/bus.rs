@@ -281,7 +281,7 @@ impl Bus {
             ack_deadline: is_step.then_some(ACK_DEADLINE),
             // The subscription of a saga's step has no dead-letter policy: a saga counts the attempts of its steps
             // itself, and never gives up on a compensation.
-            dead_letter_policy: Some(dead_letters).filter(|_| !is_step),
+            dead_letter_policy: (!is_step).then_some(dead_letters),
             retry_policy: retry_policy.or_else(|| Some(settings.retry_policy.clone())),
             ordered,
             ..SubscriptionSpec::named(&subscription, format!("{bus}.{topic}"))

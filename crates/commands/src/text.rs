@@ -63,7 +63,7 @@ fn recognise(start: &[u8], complete: bool) -> Option<(Encoding, usize)> {
         _ => return BYTES,
     };
     let text = &start[mark..];
-    let units = || text.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
+    let units = || text.as_chunks().0.iter().map(|pair| unit(*pair));
     let ends_a_line = units().any(|unit| unit == NEWLINE);
     // Without a byte-order mark, only Latin letters distinguish UTF-16 from binary data.
     let is_latin = |unit| matches!(unit, 0x09 | 0x0d | 0x20..=0x7e | 0xa0..=0xff);

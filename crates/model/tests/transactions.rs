@@ -66,7 +66,7 @@ impl Partition {
         let positions = inputs.iter().map(|offset| Position::at(Offset::new(*offset))).collect();
         let acknowledged = Acknowledged { subscription: SUBSCRIPTION, generation: 1, positions };
         let batches = texts.iter().map(|text| (THERE, Payload(batch(THERE, "", text).bytes().clone())));
-        let acknowledged = Some(acknowledged).filter(|_| !inputs.is_empty());
+        let acknowledged = (!inputs.is_empty()).then_some(acknowledged);
         let transaction = Transaction { id, time_ms: 5, acknowledged, batches: batches.collect() };
         match self.apply(&PartitionCommand::Transact(transaction)) {
             Reply::Transacted(committed) => committed,

@@ -201,7 +201,7 @@ impl Writer<'_> {
         let Some(earlier) = earlier.filter(|_| self.blobs.is_some()) else { return Ok((known, named)) };
         let listed = match earlier.blobs(self.store).await {
             Err(Error::Damaged { .. }) => None,
-            listed => Some(listed?).filter(|_| earlier.is_scanned),
+            listed => earlier.is_scanned.then_some(listed?),
         };
         let Some(listed) = listed else {
             for segment in segments.chunks(1) {

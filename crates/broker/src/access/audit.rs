@@ -125,7 +125,7 @@ async fn create_topic(cluster: &Cluster) -> Result<(), ApiError> {
 async fn append(cluster: &Cluster, partition: &Partition, number: u32, event: &AuditEvent) -> Result<(), ApiError> {
     let broken = |error: &dyn std::fmt::Display| ApiError::internal(format!("an event of the audit log: {error}"));
     let stamp = ProducerStamp { id: PRODUCER, epoch: number, base_sequence: 0 };
-    let stamp = Some(stamp).filter(|_| !is_planted(Bug::AuditedTwice));
+    let stamp = (!is_planted(Bug::AuditedTwice)).then_some(stamp);
     let mut batch = RecordBatchBuilder::new(partition.id, Codec::None, stamp);
     batch.push(record(event)).map_err(|error| broken(&error))?;
     let batch = batch.build().map_err(|error| broken(&error))?;

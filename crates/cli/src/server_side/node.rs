@@ -13,7 +13,7 @@ pub(super) fn run(command: &Server) -> Result<(), Failure> {
             let ended = quorate_server::run(load(&command.settings)?);
             if let Err(error) = &ended {
                 let failure = Failure::new(error.to_string());
-                match error.reason() {
+                _ = match error.reason() {
                     Some(reason) => failure.advise(format!("{} (`quorate explain {reason}`)", reason.advice())),
                     None => failure,
                 }

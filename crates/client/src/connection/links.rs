@@ -288,7 +288,7 @@ struct LinkTask {
 impl LinkTask {
     async fn run(self) {
         let mut delays = self.delays();
-        for generation in 1.. {
+        for generation in 1..=u64::MAX {
             match self.connect().await {
                 Ok(channel) => {
                     debug!(address = %self.address, generation, "connected");

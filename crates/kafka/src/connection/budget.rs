@@ -48,7 +48,7 @@ impl Budget {
         // Acquiring can't fail, because the semaphore is never closed.
         let permit = self.kafka_bytes.acquire_many(u32::try_from(bytes).unwrap_or(u32::MAX)).await.ok();
         let add = |used: usize| Some(used + bytes).filter(|total| *total <= self.limit);
-        while self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
+        while self.used.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Reservation { used: &self.used, bytes, _permit: permit, _claim: claim }

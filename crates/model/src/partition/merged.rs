@@ -71,7 +71,9 @@ impl MergedAppend {
             return Err(CodecError::Malformed { what: WHAT, detail });
         }
         let end = PREFIX_BYTES + count * PART_BYTES;
-        let parts = bytes.get(PREFIX_BYTES..end).ok_or(truncated(end))?.chunks_exact(PART_BYTES).map(|mut part| {
+        let (parts, _) = bytes.get(PREFIX_BYTES..end).ok_or(truncated(end))?.as_chunks::<PART_BYTES>();
+        let parts = parts.iter().map(|part| {
+            let mut part = part.as_slice();
             let [scope, id, base_sequence] = [(); 3].map(|()| part.get_u64_le());
             let [epoch, position, count, crc] = [(); 4].map(|()| part.get_u32_le());
             let stamp = ProducerStamp { id: ProducerId::new(id), epoch, base_sequence };

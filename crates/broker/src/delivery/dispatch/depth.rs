@@ -229,7 +229,7 @@ impl RunningCount<'_> {
             &mut depth.ready
         } else {
             depth.lowest_waiting = depth.lowest_waiting.into_iter().chain([lowest]).min_by_key(|it| it.offset);
-            depth.last_waiting = depth.last_waiting.max(Some(rows.last).filter(|_| wanted == span));
+            depth.last_waiting = depth.last_waiting.max((wanted == span).then_some(rows.last));
             &mut depth.waiting
         };
         *by_priority.entry(lane.lane.priority).or_default() += share(wanted).max(1);

@@ -43,7 +43,6 @@ struct Cleanup<'a> {
 
 impl Session {
     /// Cleans up the blob store for as long as the node runs. Returns at once if the node has no store.
-    #[must_use]
     pub fn clean_up_blobs(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let Ok(settings) = self.cluster.blobs.settings() else { return };

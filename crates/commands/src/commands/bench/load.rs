@@ -224,7 +224,7 @@ impl Shared {
         let measured = now >= self.start + self.load.warm_up;
         if measured {
             let one_less = |left: u64| left.checked_sub(1);
-            self.messages_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less).ok()?;
+            self.messages_left.try_update(Ordering::Relaxed, Ordering::Relaxed, one_less).ok()?;
         }
         Some(Sent { since: now, bytes, measured })
     }

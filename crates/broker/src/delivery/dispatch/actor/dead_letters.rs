@@ -268,7 +268,7 @@ fn letter_batch(
     let broken = |error: &dyn std::fmt::Display| End::Letter(error.to_string());
     let producer = DeadLetterOutbox::producer(subscription.id, source.id);
     let stamp = ProducerStamp { id: producer, epoch: number, base_sequence: 0 };
-    let stamp = Some(stamp).filter(|_| !is_planted(Bug::DeadLetterTwice));
+    let stamp = (!is_planted(Bug::DeadLetterTwice)).then_some(stamp);
     let mut batch = RecordBatchBuilder::new(to, Codec::None, stamp);
 
     let mut record = with_provenance(record, source, subscription, letter);

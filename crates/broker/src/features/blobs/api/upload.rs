@@ -53,7 +53,6 @@ struct Upload {
 
 impl Session {
     /// Stores the blob in a client's stream, and publishes a message that names it.
-    #[must_use]
     pub fn publish_blob(&self, requests: Responses<PublishBlobRequest>) -> Responses<PublishBlobResponse> {
         let steps = stream::try_unfold(Step::Begin(Box::new(self.clone()), requests), |step| async move {
             match step {
