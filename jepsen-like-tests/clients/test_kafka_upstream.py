@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.all_clients, pytest.mark.timeout(3600)]
 # The tests that are expected to fail, each with its reason.
 FRANZ_GO_FAILURES = {
     "TestConsumeRegex": "reads __consumer_offsets, which doesn't exist",
+    "TestConsumeRegexShareSkipsInternal": "reads __consumer_offsets, which doesn't exist",
     "Test848RegexBrokerResolves": "reads __consumer_offsets, which doesn't exist",
 }
 KAFKA_PYTHON_FAILURES = {
@@ -75,7 +76,7 @@ def test_franz_go(tmp_path):
     # A test that has begun and has no outcome has crashed or timed out. A failed subtest fails its parent.
     results = {"run": "fail", "fail": "fail", "pass": "pass", "skip": "skip"}
     outcomes = {it["Test"]: results[it["Action"]] for it in events if it["Action"] in results and "/" not in it.get("Test", "/")}
-    check(outcomes, FRANZ_GO_FAILURES, passed=149)
+    check(outcomes, FRANZ_GO_FAILURES, passed=165)
 
 
 def test_kafka_python(tmp_path):

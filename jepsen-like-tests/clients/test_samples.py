@@ -17,7 +17,7 @@ from google.cloud import pubsub_v1
 
 pytestmark = [pytest.mark.all_clients, pytest.mark.timeout(1800)]
 
-# The README of 5.3.1 has no quickstart.
+# The README of 6.5.4 has no quickstart.
 NODE_README = "@google-cloud/pubsub@5.3.0"
 
 # Go's examples that call the server, with the subscription that each one reads.
