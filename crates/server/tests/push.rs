@@ -133,11 +133,11 @@ fn assert_signed(posts: &[Post], id: &str, port: u16, key: &[u8]) {
 fn assert_formats(posts: &[Post; 4], id: &str, data: &str) {
     let [event, headers, raw, wrapped] = posts;
     let fields = ["specversion", "id", "source", "region", "partitionkey"].map(|field| event.json()[field].clone());
-    assert_eq!(json!(fields), json!(["1.0", id, "/topics/orders", "eu", "k"]));
+    assert_eq!(json!(fields), json!(["1.0", id, "/topics/orders", "Zürich", "é"]));
     assert!(event.body.ends_with(format!(r#""data":{data}}}"#).as_bytes()), "{:?}", event.body);
 
     assert!(headers.body == data && raw.body == data && !raw.headers.contains_key("region"));
-    assert!(headers.headers["region"] == "eu" && headers.headers["x-goog-pubsub-ordering-key"] == "k");
+    assert!(headers.headers["region"] == "Zürich" && headers.headers["x-goog-pubsub-ordering-key"] == "é");
     assert!(!headers.headers.contains_key("line") && !headers.headers.contains_key("b"));
 
     let body = wrapped.json();
@@ -146,7 +146,7 @@ fn assert_formats(posts: &[Post; 4], id: &str, data: &str) {
         json!(["projects/shop/subscriptions/wrapped", 1])
     );
     let fields = ["data", "messageId", "message_id", "orderingKey"].map(|field| body["message"][field].clone());
-    assert_eq!(json!(fields), json!([STANDARD.encode(data), id, id, "k"]));
+    assert_eq!(json!(fields), json!([STANDARD.encode(data), id, id, "é"]));
 }
 
 /// Checks that the push subscription `raw` can't be pulled, and that a wrong URL, a wrong secret and a route with push
@@ -181,10 +181,10 @@ async fn each_format_is_posted_and_signed_and_attributes_cannot_set_reserved_hea
     subscribe_in_each_format(&address, &endpoint, key).await;
 
     let attributes =
-        [("Host", "other"), ("webhook-id", "forged"), ("line", "a\r\nb: c"), ("id", "own"), ("region", "eu")];
+        [("Host", "other"), ("webhook-id", "forged"), ("line", "a\r\nb: c"), ("id", "own"), ("region", "Zürich")];
     let attributes = attributes.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     let data = r#"{"total": 12345678901234567890123}"#;
-    let id = publish_one(&address, v1::Message { attributes, ordering_key: "k".to_owned(), ..message(data) }).await;
+    let id = publish_one(&address, v1::Message { attributes, ordering_key: "é".to_owned(), ..message(data) }).await;
 
     let mut posts = [endpoint.next().await, endpoint.next().await, endpoint.next().await, endpoint.next().await];
     posts.sort_by_key(|post| post.path.clone());

@@ -163,9 +163,11 @@ impl Outgoing<'_> {
     }
 }
 
-/// Sets a header, unless HTTP can't carry its name or value.
+/// Sets a header, unless HTTP can't carry its name or value. `HeaderValue::from_str` would also refuse any text that
+/// isn't ASCII.
 fn set(headers: &mut HeaderMap, name: &str, value: &str) {
-    if let (Ok(name), Ok(value)) = (HeaderName::from_bytes(name.as_bytes()), HeaderValue::from_str(value)) {
+    if let (Ok(name), Ok(value)) = (HeaderName::from_bytes(name.as_bytes()), HeaderValue::from_bytes(value.as_bytes()))
+    {
         headers.insert(name, value);
     }
 }
