@@ -1,7 +1,7 @@
 //! Builds of older versions, for upgrades and comparisons.
 
 use crate::setup;
-use crate::steps::{Failure, Steps, run};
+use crate::steps::{Done, Failure, Steps, run};
 use crate::workspace::Workspace;
 use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -54,10 +54,7 @@ pub(crate) fn build(workspace: &Workspace, revision: &str) -> Result<PathBuf, Fa
         return Ok(program);
     }
 
-    let failed = |path: &Path, error: io::Error| {
-        Failure::new(format!("{}: {error}.", path.display()), "Check the rights and the free space there.")
-    };
-    fs::create_dir_all(&versions).map_err(|error| failed(&versions, error))?;
+    fs::create_dir_all(&versions).map_err(|error| failed(&versions, &error))?;
     if !sources.is_dir() {
         let mut clone = Command::new("git");
         clone.args(["clone", "--quiet", "--shared", "--no-checkout"]).arg(&workspace.root).arg(&sources);
@@ -66,34 +63,35 @@ pub(crate) fn build(workspace: &Workspace, revision: &str) -> Result<PathBuf, Fa
     let mut checkout = Command::new("git");
     run(checkout.arg("-C").arg(&sources).args(["checkout", "--quiet", &commit]), advice)?;
 
-    forget_own_crates(workspace).map_err(|error| failed(&workspace.built(DIRECTORY, ""), error))?;
-    // Both versions share the compiled dependencies. The older program is copied out of the target directory, because
-    // the build of the present version replaces it there.
-    let mut build = workspace.cargo(&["build", "--locked", "--workspace", "--bin", "quorate"]);
-    build.args(FLAGS).current_dir(&sources).env("RUSTFLAGS", "--cfg tokio_unstable");
-    let built = run(&mut build, "It must build by itself: check that commit out and try.");
-    forget_own_crates(workspace).map_err(|error| failed(&workspace.built(DIRECTORY, ""), error))?;
-    built?;
-
-    fs::copy(workspace.built(DIRECTORY, "quorate"), &program).map_err(|error| failed(&program, error))?;
-    fs::remove_dir_all(&sources).map_err(|error| failed(&sources, error))?;
+    compile(workspace, &sources, &program)?;
+    fs::remove_dir_all(&sources).map_err(|error| failed(&sources, &error))?;
     Ok(program)
 }
 
-/// Makes cargo recompile this project's crates. Cargo compares only modification times, and would link crates of
-/// different versions.
-fn forget_own_crates(workspace: &Workspace) -> io::Result<()> {
-    let directory = workspace.built(DIRECTORY, ".fingerprint");
-    if !directory.exists() {
-        return Ok(());
-    }
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with("quorate-") {
-            fs::remove_dir_all(entry.path())?;
-        }
-    }
-    Ok(())
+/// Builds the `quorate` in the directory `sources`, and copies it to `program`. All versions share one target directory
+/// for the sake of their dependencies, so the next build replaces the program there.
+fn compile(workspace: &Workspace, sources: &Path, program: &Path) -> Result<(), Failure> {
+    forget_own_crates(workspace, sources)?;
+
+    let mut build = workspace.cargo(&["build", "--locked", "--workspace", "--bin", "quorate"]);
+    build.args(FLAGS).current_dir(sources).env("RUSTFLAGS", "--cfg tokio_unstable");
+    let copied = run(&mut build, "It must build by itself: check that commit out and try.").and_then(|_| {
+        fs::copy(workspace.built(DIRECTORY, "quorate"), program).map_err(|error| failed(program, &error))
+    });
+
+    forget_own_crates(workspace, sources)?;
+    copied.map(drop)
+}
+
+/// Removes what was compiled of the crates in `sources`. Cargo compares only modification times, and would link crates
+/// of different versions.
+fn forget_own_crates(workspace: &Workspace, sources: &Path) -> Result<Done, Failure> {
+    let mut clean = workspace.cargo(&["clean", "--locked", "--workspace"]);
+    run(clean.args(FLAGS).current_dir(sources), "Check the rights in the target directory.")
+}
+
+fn failed(path: &Path, error: &io::Error) -> Failure {
+    Failure::new(format!("{}: {error}.", path.display()), "Check the rights and the free space there.")
 }
 
 fn git(root: &Path, arguments: &[&str]) -> Option<String> {
@@ -103,7 +101,38 @@ fn git(root: &Path, arguments: &[&str]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::FLAGS;
+    use super::*;
+    use crate::steps::output;
+
+    /// Writes a project whose `quorate` prints the name of the project's directory.
+    fn write_project(parent: &Path, name: &str) -> io::Result<()> {
+        let directory = parent.join(name);
+        let package = "name = 'quorate-cli'\nversion = '0.1.0'\n";
+        fs::create_dir_all(directory.join("src/bin"))?;
+        fs::write(directory.join("Cargo.toml"), format!("[workspace]\n[package]\n{package}edition = '2024'\n"))?;
+        fs::write(directory.join("Cargo.lock"), format!("version = 4\n[[package]]\n{package}"))?;
+        fs::write(directory.join("src/bin/quorate.rs"), format!("fn main() {{ print!({name:?}) }}"))
+    }
+
+    #[test]
+    fn a_version_is_compiled_although_its_files_are_older_than_the_build_of_another_version() {
+        let scratch = std::env::temp_dir().join(format!("xtask-versions-{}", std::process::id()));
+        let mut workspace = Workspace::find().expect("a clone");
+        workspace.target = scratch.join("target");
+        let versions = ["older", "newer"];
+        for version in versions {
+            write_project(&scratch, version).expect("the directory is writable");
+        }
+
+        let printed = versions.map(|version| {
+            let program = scratch.join(format!("quorate-{version}"));
+            compile(&workspace, &scratch.join(version), &program).expect("the project compiles");
+            output(&mut Command::new(program)).expect("the program runs")
+        });
+
+        fs::remove_dir_all(scratch).expect("the directory is writable");
+        assert_eq!(printed, versions);
+    }
 
     /// An older version lacks these settings, so a comparison would favour the newer one. A lower
     /// `opt-level` stays, so that a comparison shows what it costs.
