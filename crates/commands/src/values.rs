@@ -5,6 +5,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 use quorate_client::Start;
+use quorate_model::size::parse_size;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -27,8 +28,7 @@ impl<T> Limit<T> {
 
 /// Parses a number of bytes, with or without a unit: `4096`, `64KiB`, `10GB`.
 pub(crate) fn size(text: &str) -> Result<u64, String> {
-    let size: Result<ByteSize, _> = text.trim().parse();
-    size.map(|size| size.as_u64()).map_err(|_| "write a size such as 4096, 64KiB or 10GB".to_owned())
+    parse_size(text).ok_or_else(|| "write a size such as 4096, 64KiB or 10GB".to_owned())
 }
 
 /// Returns a parser for a size from 1 to `maximum` bytes.

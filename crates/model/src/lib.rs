@@ -25,6 +25,7 @@
 //! | [`invariant`] | the result of the checks that tests run after each step |
 //! | [`diagnosis`] | the rules that find causes of problems in status and metrics |
 //! | [`forecast`] | when a backlog is gone or loses messages, and when a disk is full |
+//! | [`size`] | sizes with units, in flags and settings |
 
 pub mod access;
 pub mod codec;
@@ -43,6 +44,7 @@ pub mod policy;
 pub mod provenance;
 pub mod pubsub_names;
 pub mod reply;
+pub mod size;
 
 use quorate_types::opaque;
 #[cfg(feature = "sagas")]

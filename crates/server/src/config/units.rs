@@ -1,10 +1,9 @@
 //! Parses and formats sizes and durations with units, such as `64MiB` and `15min`.
 
-use std::str::FromStr as _;
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use quorate_model::period::duration_text;
+use quorate_model::size::parse_size;
 
 /// The unit of an integer setting, determined by the suffix of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,11 +38,10 @@ impl Unit {
         if let Ok(number) = text.parse() {
             return Some(number);
         }
-        let size = |text: &str| ByteSize::from_str(text).ok().map(|size| size.as_u64());
         match self {
             Self::Count => None,
-            Self::Bytes => size(text),
-            Self::BytesPerSecond => size(text.strip_suffix("/s").unwrap_or(text).trim_end()),
+            Self::Bytes => parse_size(text),
+            Self::BytesPerSecond => parse_size(text.strip_suffix("/s").unwrap_or(text)),
             Self::Milliseconds => {
                 let time = humantime::parse_duration(text).ok()?;
                 // Reject fractions of a millisecond instead of silently truncating them.
@@ -101,6 +99,7 @@ mod tests {
             (Unit::Bytes, "603979776", Some(603_979_776)),
             (Unit::Bytes, "576MiB", Some(576 << 20)),
             (Unit::Bytes, " 576 mib ", Some(576 << 20)),
+            (Unit::Bytes, "576\u{a0}MiB", Some(576 << 20)),
             (Unit::Bytes, "1.5GiB", Some(1536 << 20)),
             (Unit::Bytes, "1GB", Some(1_000_000_000)),
             (Unit::Bytes, "15min", None),
