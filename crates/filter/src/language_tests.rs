@@ -208,6 +208,7 @@ fn unusual_operands_give_the_results_of_standard_cel() {
             ("json.none in json.map || json.list in json.map", "false"),
             ("double(json.text) < 1 || double(json.text) >= 1", "false"),
             ("duration(json.span).getSeconds()", "261"),
+            ("timestamp('2000-01-01T00:00:00Z') - timestamp('0001-01-01T00:00:00Z') > duration('1h')", "true"),
         ],
     );
     let template = Template::compile("json.list + json.map").expect("valid");
