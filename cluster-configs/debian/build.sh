@@ -3,6 +3,15 @@
 set -eu
 umask 022
 cd "$(dirname "$0")"
+
+# A newer GCC can bring its own libraries, which belong to no package. The program must run with Debian's libraries.
+system=/usr/lib/$(dpkg-architecture --query DEB_HOST_MULTIARCH)
+if ! LD_LIBRARY_PATH=$system "$1" --version >/dev/null; then
+    echo "$1 doesn't run with the libraries in $system." >&2
+    echo "Run \`cargo xtask package\` without options. That command builds a program which does." >&2
+    exit 1
+fi
+
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
 chmod 755 "$root"
@@ -18,7 +27,7 @@ install -t "$root/DEBIAN" postinst prerm
 
 # dpkg-shlibdeps insists on a debian/control in its working directory.
 install -D /dev/null "$root/debian/control"
-libraries=$(cd "$root" && dpkg-shlibdeps -O "$root/usr/bin/quorate")
+libraries=$(cd "$root" && dpkg-shlibdeps -l"$system" -O "$root/usr/bin/quorate")
 rm -r "$root/debian"
 # glibc 2.34 took over the symbols of libpthread, so dpkg-shlibdeps asks for it even for a release's binary
 # (docs/design/builds.md).

@@ -1,6 +1,7 @@
 import os
 import re
 import shutil
+import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,6 +14,23 @@ UNIT = CONFIGS / "debian/quorate.service"
 
 def test_the_unit_is_hardened():
     run("systemd-analyze", "security", "--offline=yes", "--threshold=20", UNIT)
+
+
+def test_a_program_that_needs_a_newer_compilers_library_is_refused(tmp_path):
+    library = tmp_path / "libstdc++.so.6"
+    program = tmp_path / "quorate"
+    package = tmp_path / "quorate.deb"
+    (tmp_path / "library.c").write_text("int newer(void) { return 0; }")
+    (tmp_path / "program.c").write_text("int newer(void); int main(void) { return newer(); }")
+    run("cc", "-shared", "-fPIC", f"-Wl,-soname,{library.name}", "-o", library, tmp_path / "library.c")
+    run("cc", f"-Wl,--enable-new-dtags,-rpath,{tmp_path}", "-o", program, tmp_path / "program.c", library)
+    run(program)
+
+    command = [CONFIGS / "debian/build.sh", program, "0.0.1", package]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 1 and "doesn't run with the libraries in /usr/lib/" in done.stderr
+    assert not package.exists()
 
 
 @pytest.fixture
