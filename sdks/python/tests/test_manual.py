@@ -36,9 +36,9 @@ def is_run(page: str) -> bool:
         return True
 
 
-def run_page(page: str) -> subprocess.CompletedProcess[str]:
+def run_page(page: str, environment: dict[str, str]) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, manual_runner.__file__, page]
-    return subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    return subprocess.run(command, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False)
 
 
 @pytest.fixture(scope="module")
@@ -47,9 +47,12 @@ def runs(request: pytest.FixtureRequest) -> Iterator[Runs]:
     tests = [it for it in request.session.items if isinstance(it, pytest.Function) and it.function is test_page]
     pages = [str(test.callspec.params["page"]) for test in tests]
     at_once = min(len(os.sched_getaffinity(0)), PAGES_AT_ONCE_MAX) if has_own_network() else 1
+    # pytest changes the environment between tests. A thread that starts a process with the inherited environment in
+    # that moment fails with "Bad address", so the threads get a copy.
+    environment = dict(os.environ)
 
     with ThreadPoolExecutor(at_once) as threads:
-        yield {page: threads.submit(run_page, page) for page in pages}
+        yield {page: threads.submit(run_page, page, environment) for page in pages}
         threads.shutdown(cancel_futures=True)
 
 
