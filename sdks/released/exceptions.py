@@ -9,7 +9,7 @@ from releases import HERE, RELEASES, Failure
 
 FILE = HERE / "exceptions.toml"
 SDKS = ("own", "current")
-REASONS = ("corrected", "contradicted", "private", "packaging")
+REASONS = ("corrected", "contradicted", "private", "packaging", "own_fault")
 
 
 @dataclass(frozen=True)
@@ -43,6 +43,7 @@ def parse(text: str) -> Exceptions:
         require(is_complete, f"an entry has name, releases, sdks, and one of {', '.join(REASONS)}", it)
         require(is_among(it["releases"], (release.version for release in RELEASES)), "unknown releases", it)
         require(is_among(it["sdks"], SDKS), "unknown sdks", it)
+        require("own_fault" not in it or it["sdks"] == ["own"], "own_fault excuses only the release's own SDK", it)
         tests += [(version, sdk, it["name"]) for version in it["releases"] for sdk in it["sdks"]]
     for it in tables.get("name", []):
         require(it.keys() == {"change", "compatible"} and all(it.values()), "an entry has change and compatible", it)

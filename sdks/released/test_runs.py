@@ -30,6 +30,13 @@ def test_a_malformed_exception_is_refused(old: str, new: str) -> None:
         exceptions.parse(ENTRY.replace(old, new))
 
 
+def test_a_fault_of_a_released_sdk_does_not_excuse_the_current_sdk() -> None:
+    entry = ENTRY.replace("private", "own_fault")
+    assert exceptions.parse(entry.replace("current", "own")).of_run("python", "0.2.0", "own") == ["a.py::test_a"]
+    with pytest.raises(Failure, match="only the release's own SDK"):
+        exceptions.parse(entry)
+
+
 def test_an_exception_matches_whole_names_and_must_match_one() -> None:
     tests = ["a[1]", "a[2]", "ab"]
     assert exceptions.without(tests, ["a"]) == ["ab"]
