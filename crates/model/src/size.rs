@@ -4,6 +4,11 @@ use bytesize::ByteSize;
 
 /// Parses a number of bytes, with or without a unit: `4096`, `64KiB`, `1.5 GB`.
 pub fn parse_size(text: &str) -> Option<u64> {
+    // `ByteSize` would read `1.5` as one byte, although its author has only forgotten the unit.
+    if !text.contains(char::is_alphabetic) {
+        return text.trim().parse().ok();
+    }
+
     // A size that is pasted from a document can have a no-break space, which `ByteSize` refuses.
     let size: ByteSize = text.replace(char::is_whitespace, " ").parse().ok()?;
     Some(size.as_u64())
@@ -19,5 +24,13 @@ mod tests {
             assert_eq!(parse_size(text), Some(10_000_000_000), "{text:?}");
         }
         assert_eq!(parse_size("10\u{a0}000"), None, "a separator of thousands must not cut the number short");
+    }
+
+    #[test]
+    fn a_size_without_a_unit_must_be_a_whole_number() {
+        assert_eq!(parse_size(" 4096 "), Some(4096));
+        for text in ["1.5", "500.0", "5.", "99999999999999999999"] {
+            assert_eq!(parse_size(text), None, "{text}");
+        }
     }
 }
