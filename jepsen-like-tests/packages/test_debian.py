@@ -29,7 +29,7 @@ def test_a_program_that_needs_a_newer_compilers_library_is_refused(tmp_path):
     command = [CONFIGS / "debian/build.sh", program, "0.0.1", package]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
 
-    assert done.returncode == 1 and "doesn't run with the libraries in /usr/lib/" in done.stderr
+    assert done.returncode == 1 and "doesn't run with the libraries of Debian's packages" in done.stderr
     assert not package.exists()
 
 
