@@ -5,7 +5,7 @@ umask 022
 cd "$(dirname "$0")"
 
 # A newer GCC can bring its own libraries, which belong to no package. The program must run with Debian's libraries.
-# Links are left out, because ldconfig points them at the newest library in their directory.
+# Symbolic links are left out, because ldconfig points them at the newest library in their directory.
 packaged=$(dpkg --listfiles libstdc++6 libgcc-s1 | grep -E '\.so[.0-9]*$' | xargs -I{} find {} -type f -printf '%p:')
 if ! LD_PRELOAD=$packaged "$1" --version >/dev/null; then
     echo "$1 doesn't run with the libraries of Debian's packages libstdc++6 and libgcc-s1." >&2
@@ -28,6 +28,7 @@ install -t "$root/DEBIAN" postinst prerm
 
 # dpkg-shlibdeps insists on a debian/control in its working directory.
 install -D /dev/null "$root/debian/control"
+# dpkg-shlibdeps must search Debian's directory first, because it fails for a library that belongs to no package.
 system=/usr/lib/$(dpkg-architecture --query DEB_HOST_MULTIARCH)
 libraries=$(cd "$root" && dpkg-shlibdeps -l"$system" -O "$root/usr/bin/quorate")
 rm -r "$root/debian"
