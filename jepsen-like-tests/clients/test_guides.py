@@ -4,16 +4,14 @@ The suite `python`, which runs all other pages, lacks those clients. So these pa
 this test turns the marks into the runner's instructions.
 """
 
+import functools
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+import released_manual
 from conftest import DEAD_PROXY, FIRST_PORTS
-
-ROOT = Path(__file__).parents[2]
-RUNNER = ROOT / "sdks/python/tests/manual_runner.py"
+from manual_runner import REPOSITORY, run_page
 
 INSTRUCTIONS = {
     "<!-- test: skip, test_guides.py runs it -->": "",
@@ -34,11 +32,21 @@ def runnable(text: str, port: int) -> str:
     return f"<!-- test: page, no cluster -->\n<!-- test: run {start} -->\n{body}"
 
 
-@pytest.mark.parametrize("page", ["guides/kafka.md", "clients/google-pubsub.md"])
-def test_a_guide_works_as_printed(page: str, tmp_path: Path) -> None:
-    copy = tmp_path / Path(page).name
-    copy.write_text(runnable((ROOT / "docs" / page).read_text(), next(FIRST_PORTS)))
+def failure_of(directory: Path, text: str) -> str | None:
+    (directory / "page.md").write_text(runnable(text, next(FIRST_PORTS)))
     env = {**os.environ, "https_proxy": DEAD_PROXY, "http_proxy": DEAD_PROXY, "no_proxy": "127.0.0.1"}
 
-    done = subprocess.run([sys.executable, RUNNER, copy], env=env, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    done = run_page(directory, Path("page.md"), env)
+    return f"{done.stdout}{done.stderr}(status {done.returncode})" if done.returncode else None
+
+
+@pytest.mark.parametrize("page", ["guides/kafka.md", "clients/google-pubsub.md"])
+def test_a_guide_works_as_printed(page: str, tmp_path: Path) -> None:
+    failure = failure_of(tmp_path, (REPOSITORY / "docs" / page).read_text())
+    assert not failure, failure
+
+
+@pytest.mark.parametrize("page", released_manual.CLIENT_GUIDES)
+def test_a_released_guide_still_works(page: str, tmp_path: Path) -> None:
+    problems = released_manual.load().problems(page, functools.partial(failure_of, tmp_path))
+    assert not problems, "\n".join(problems)

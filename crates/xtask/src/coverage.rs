@@ -32,9 +32,9 @@ pub(crate) fn measure() -> Result<(), Failure> {
     setup::prepare_build(&mut workspace, &mut steps)?;
     steps.run("LLVM's tools", || provide_llvm_tools(&workspace).map(|_| Done::Passed))?;
     instrument(&mut workspace, &directory).map_err(|error| unwritable(&directory, &error))?;
-    // The simulation is much slower with counters, and the examples in doc comments get none. The releases' tests
-    // repeat those of the SDKs, and counters would exceed the budget of the program's size.
-    let left_out = ["simulation", "simulated", "seeds", "docs", "released", "released-scenarios", "old-nodes", "size"];
+    // The simulation is much slower with counters, and the examples in doc comments get none. Counters would
+    // exceed the budget of the program's size.
+    let left_out = ["simulation", "simulated", "seeds", "docs", "size"];
     let suites = table::suites().filter(|suite| !left_out.contains(&suite.name)).collect();
     let selection = Selection { suites, filter: String::new() };
     let tests = selection.prepare(&workspace, &mut steps)?;

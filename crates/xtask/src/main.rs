@@ -10,7 +10,6 @@
 //! - [`package`]: the Debian package, the Python wheels, the image and the Helm chart
 //! - [`pytest`]: tests written in Python
 //! - [`programs`]: builds test programs, and lists their tests
-//! - [`released`]: comparisons with the names of the releases
 //! - [`rocksdb`]: compiles RocksDB once for all clones
 //! - [`sabotage`]: planted bugs that the tests must catch
 //! - [`suites`]: the suites of tests, and how they are run
@@ -35,7 +34,6 @@ mod optimise;
 mod package;
 mod programs;
 mod pytest;
-mod released;
 mod rocksdb;
 mod sabotage;
 mod setup;
@@ -84,8 +82,6 @@ enum Task {
     Optimise,
     /// Build the archive, Debian package, wheels and chart of a release; test them, the image and the Compose file
     Package(package::Package),
-    /// Compare the Rust SDK with its releases; needs cargo-semver-checks
-    Semver,
     /// Measure clusters of processes on this machine
     Bench(bench::Bench),
     /// Run clusters of processes under faults, and check the clients' history
@@ -132,7 +128,6 @@ fn main() -> ExitCode {
         Task::Clients { arguments } => clients::all(&arguments),
         Task::Optimise => optimise::optimise(),
         Task::Package(package) => package.run(),
-        Task::Semver => released::semver(),
         Task::Bench(bench) => bench.run(),
         Task::Chaos(rest) => jepsen::run_harness("chaos", &rest),
         Task::Zones(rest) => jepsen::run_harness("zones", &rest),

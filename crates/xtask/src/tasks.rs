@@ -4,7 +4,7 @@ use crate::steps::{Done, Failure, Steps, output, run};
 use crate::suites::{Selection, table};
 use crate::tidy;
 use crate::workspace::Workspace;
-use crate::{features, kafka, linters, released, rocksdb, sabotage, setup, tools};
+use crate::{features, kafka, linters, rocksdb, sabotage, setup, tools};
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -32,7 +32,7 @@ pub(crate) fn set_up(with_tests: bool) -> Result<(), Failure> {
     if with_tests {
         setup::prepare_build(&mut workspace, &mut steps)?;
         let mut wanted = Selection { suites: table::suites().collect(), filter: String::new() }.tools();
-        wanted.extend([tools::MYPY, tools::SHELLCHECK, tools::TSC]);
+        wanted.extend([tools::SHELLCHECK, tools::TSC]);
         steps.run("tools of the tests and linters", || setup::try_install(&workspace, &wanted))?;
     } else {
         setup::prepare_release_build(&mut workspace, &mut steps)?;
@@ -56,7 +56,7 @@ pub(crate) fn dev(arguments: &[String]) -> Result<(), Failure> {
 
 pub(crate) fn verify() -> Result<(), Failure> {
     let mut workspace = Workspace::find()?;
-    let mut steps = Steps::new(24);
+    let mut steps = Steps::new(23);
 
     steps.check("tools of the build", || setup::check(&workspace, &tools::FOR_BUILDING));
     steps.check("flags of RocksDB", || rocksdb::check(&workspace));
@@ -77,7 +77,6 @@ pub(crate) fn verify() -> Result<(), Failure> {
     steps.check("planted bugs and what catches them", || sabotage::check(&workspace.root));
     steps.check("width of prose and comments", || tidy::line_widths(&workspace.root));
     steps.check("links in the documentation", || tidy::links(&workspace.root));
-    steps.check("released names", || released::names(&workspace));
 
     steps.check("licences, advisories, bans, sources", || linters::dependencies(&workspace));
     steps.check("lock file of the comparison with other brokers", || {

@@ -105,12 +105,10 @@ pub(crate) const DPKG_DEV: Tool = program("dpkg-shlibdeps", "dpkg-dev");
 pub(crate) const FOR_PACKAGE_TESTS: [Tool; 4] =
     [IP, PYTHON, program("buildah", "buildah"), program("mmdebstrap", "mmdebstrap")];
 
-pub(crate) const MYPY: Tool = Tool { probe: "mypy --version", ..program("mypy", "mypy") };
 pub(crate) const SHELLCHECK: Tool = program("shellcheck", "shellcheck");
 pub(crate) const TSC: Tool = program("tsc", "node-typescript");
 pub(crate) const MAVEN: Tool = manual("mvn", "Maven 3.10, with Java 25");
 pub(crate) const CARGO_DENY: Tool = manual("cargo-deny", "`.ci/install-tools` installs it");
-pub(crate) const SEMVER_CHECKS: Tool = manual("cargo-semver-checks", "`cargo install --locked cargo-semver-checks`");
 pub(crate) const RUFF: Tool = Tool { name: "ruff", ..CARGO_DENY };
 pub(crate) const BIOME: Tool = Tool { name: "biome", ..CARGO_DENY };
 

@@ -75,6 +75,22 @@ def prose_of(text: str) -> str:
     return "\n".join(token["prose"] for token in _TOKEN.finditer(text) if token["prose"])
 
 
+def replace_in_code(text: str, old: str, new: str) -> str:
+    """Replaces `old` within the blocks and the hidden commands of a page."""
+
+    def replaced(token: re.Match[str]) -> str:
+        if token["fence"]:
+            start, end = token.span("code")
+        elif (token["comment"] or "").startswith("run "):
+            start, end = token.span("comment")
+            start += len("run ")
+        else:
+            return token[0]
+        return text[token.start() : start] + text[start:end].replace(old, new) + text[end : token.end()]
+
+    return _TOKEN.sub(replaced, text)
+
+
 def parse(text: str) -> Page:
     parser = _Parser()
     for token in _TOKEN.finditer(text):

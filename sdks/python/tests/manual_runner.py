@@ -22,6 +22,8 @@ OWN_NETWORK = REPOSITORY / "sdks/own-network.sh"
 SKIPPED = 77
 # The time for each step. It is generous, because the nodes may be unoptimised and the machine busy.
 TIMEOUT_SECONDS = 120
+# More clusters at once would wait for the disk.
+PAGES_AT_ONCE_MAX = 4
 # The usual ports of nodes lie in the range from which Linux chooses the ports of outgoing connections.
 NODE_PORTS = "50000-50999"
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -35,6 +37,23 @@ PR_SET_CHILD_SUBREAPER = 36
 @functools.cache
 def has_own_network() -> bool:
     return subprocess.run([OWN_NETWORK, "true"], capture_output=True, check=False).returncode == 0
+
+
+def pages_at_once() -> int:
+    """Pages use the default ports, so without network namespaces they take turns."""
+    return min(len(os.sched_getaffinity(0)), PAGES_AT_ONCE_MAX) if has_own_network() else 1
+
+
+def run_page(
+    directory: Path, page: Path, env: dict[str, str], timeout: float = TIMEOUT_SECONDS
+) -> subprocess.CompletedProcess[str]:
+    """Starts this runner from a test, for a page below `directory`.
+
+    `env` must be a copy of the environment, because pytest changes the original between tests. A thread that starts a
+    process with the inherited environment in that moment fails with "Bad address".
+    """
+    command = [sys.executable, __file__, str(page), f"--timeout={timeout}"]
+    return subprocess.run(command, cwd=directory, env=env, capture_output=True, text=True, check=False)
 
 
 def environment(root: Path) -> dict[str, str]:

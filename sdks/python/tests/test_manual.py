@@ -3,15 +3,14 @@
 import os
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
 
-import manual_runner
 import pytest
 from manual_names import unknown_names
 from manual_pages import MISLEADING_LANGUAGES, RUN_LANGUAGES, SHELL_LANGUAGES, Block, PageError, blocks_of, parse
-from manual_runner import REPOSITORY, SKIPPED, has_own_network
+from manual_runner import REPOSITORY, SKIPPED, pages_at_once, run_page
 
 PAGES = sorted(str(it.relative_to(REPOSITORY)) for glob in ("*.md", "docs/**/*.md") for it in REPOSITORY.glob(glob))
 TRANSLATIONS = [page for page in PAGES if page.endswith(".zh-CN.md")]
@@ -22,8 +21,6 @@ USERS_PAGES = {
     if page not in TRANSLATIONS and not page.startswith(CONTRIBUTORS_PAGES)
     if "\n<!-- Generated" not in (text := (REPOSITORY / page).read_text())
 }
-# More clusters at once would wait for the disk.
-PAGES_AT_ONCE_MAX = 4
 
 Runs = dict[str, Future[subprocess.CompletedProcess[str]]]
 
@@ -36,23 +33,15 @@ def is_run(page: str) -> bool:
         return True
 
 
-def run_page(page: str, environment: dict[str, str]) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, manual_runner.__file__, page]
-    return subprocess.run(command, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False)
-
-
 @pytest.fixture(scope="module")
 def runs(request: pytest.FixtureRequest) -> Iterator[Runs]:
-    """Starts the selected pages side by side. They use the default ports, so without namespaces they take turns."""
+    """Starts the selected pages side by side."""
     tests = [it for it in request.session.items if isinstance(it, pytest.Function) and it.function is test_page]
     pages = [str(test.callspec.params["page"]) for test in tests]
-    at_once = min(len(os.sched_getaffinity(0)), PAGES_AT_ONCE_MAX) if has_own_network() else 1
-    # pytest changes the environment between tests. A thread that starts a process with the inherited environment in
-    # that moment fails with "Bad address", so the threads get a copy.
     environment = dict(os.environ)
 
-    with ThreadPoolExecutor(at_once) as threads:
-        yield {page: threads.submit(run_page, page, environment) for page in pages}
+    with ThreadPoolExecutor(pages_at_once()) as threads:
+        yield {page: threads.submit(run_page, REPOSITORY, Path(page), environment) for page in pages}
         threads.shutdown(cancel_futures=True)
 
 

@@ -14,8 +14,6 @@ pub(super) fn summary(outcomes: &[Outcome], mut skipped: Vec<String>) -> Vec<Str
     for outcome @ Outcome { job, passed, output, .. } in outcomes {
         suites.entry(job.suite).or_default().push(outcome);
         lines.extend((!passed).then(|| format!("\n--- {} {}\n{output}", job.suite, job.name)));
-        // A released test that has passed only at its second attempt must not go unnoticed.
-        lines.extend(output.lines().filter(|line| *passed && line.starts_with("flaky: ")).map(str::to_owned));
         // The first form is that of our tests and scripts, the second is pytest's.
         let own = output.lines().filter(|line| line.contains("skipped: ") || line.starts_with("SKIPPED "));
         skipped.extend(own.map(|line| format!("{} {}: {line}", job.suite, job.name)));
@@ -85,7 +83,7 @@ mod tests {
         let crates = "test result: ok. 0 passed; 0 failed; 0 ignored; 0 measured; 7 filtered out\n";
         assert!(ran_no_test("docs", crates));
         assert!(!ran_no_test("docs", &format!("{crates}test result: ok. 10 passed; 0 failed\n")));
-        assert!(!ran_no_test("released", packages), "its Python tests may have run");
+        assert!(!ran_no_test("python", packages), "pytest fails by itself if it runs no test");
     }
 
     #[test]
@@ -99,17 +97,13 @@ mod tests {
 
     #[test]
     fn a_failure_stops_no_other_job_and_is_reported_with_its_command_and_all_skips() {
-        let outcomes = run_scripts(
-            "mixed",
-            Sharing::Background,
-            &["echo broken; false", "echo skipped: no root", "echo flaky: a"],
-        );
+        let outcomes =
+            run_scripts("mixed", Sharing::Background, &["echo broken; false", "echo skipped: no root", "true"]);
         let text = summary(&outcomes, vec!["go: needs Go".to_owned()]).join("\n");
         for expected in ["--- mixed test 0\nbroken", "   2       1  ", "go: needs Go", "mixed test 1: skipped: no root"]
         {
             assert!(text.contains(expected), "{expected:?} in {text}");
         }
-        assert!(text.contains("flaky: a"), "{text}");
         let failure = verdict(&outcomes).expect_err("one job fails").to_string();
         assert_eq!(failure, "1 of 3 jobs failed. To repeat them:\n  cargo xtask test mixed 'test 0'");
     }

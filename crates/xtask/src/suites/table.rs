@@ -172,31 +172,10 @@ pub(crate) const BASIC: &[Suite] = &[
 /// These suites need further tools or root, or take long.
 pub(crate) const EXTENDED: &[Suite] = &[
     Suite {
-        name: "released",
-        about: "the releases' Python and Go tests, with their own SDKs and the current ones",
-        parts: &[Part {
-            optional_tools: &[IP],
-            ..sdk(&["sdks/released/check.sh", "tests"], "-k").needs(&[PYTHON, GO])
-        }],
-    },
-    Suite {
-        name: "released-scenarios",
-        about: "the Python and Go cases of the releases' scenarios",
-        parts: &[sdk(&["sdks/released/check.sh", "scenarios"], "-k").needs(&[PYTHON, GO])],
-    },
-    Suite {
-        name: "old-nodes",
-        about: "the tutorial, `apply` and the SDKs at released nodes, which it builds from git",
-        parts: &[Part {
-            programs: &["--bin=quorate", "--bin=harness"],
-            ..sdk(&["sdks/released/check.sh", "old-nodes"], "-k").needs(&[PYTHON, GO, CURL])
-        }],
-    },
-    Suite {
         name: "python",
-        about: "the Python SDK, and the manual's examples",
+        about: "the Python SDK, and the examples of the current and the released manual",
         parts: &[Part {
-            optional_tools: &[CURL, IP, JQ, NODE, OPENSSL, POSTGRES, PROMETHEUS, tools::TOXIPROXY],
+            optional_tools: &[CURL, GO, IP, JQ, NODE, OPENSSL, POSTGRES, PROMETHEUS, tools::TOXIPROXY],
             ..sdk(&["sdks/python/check.sh"], "-k").needs(&[PYTHON])
         }],
     },
@@ -216,16 +195,6 @@ pub(crate) const EXTENDED: &[Suite] = &[
             programs: &["--bin=quorate", "--bin=harness"],
             ..sdk(&["sdks/scenarios/check.sh"], "-k").needs(&[PYTHON])
         }],
-    },
-    Suite {
-        name: "guards",
-        about: "the programs that compare with the releases, and planted removals",
-        parts: &[part(Tests::Script(&["sdks/released/check.sh", "self"], "-k")).needs(&[PYTHON])],
-    },
-    Suite {
-        name: "stand-ins",
-        about: "commands at proxies that have the API of released nodes",
-        parts: &[some(CLI, &["older_nodes::"])],
     },
     Suite {
         name: "size",
