@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Checks the Python SDK: generated code, lints, types, the wheel, and tests against real nodes.
+# Checks the Python SDK: generated code, lints, the wheel, and tests against real nodes.
+# `cargo xtask verify` checks the types.
 #
 #   QUORATE_BIN=path/to/quorate check.sh [PYTEST ARGUMENTS]
 #   check.sh --generate     rewrites the generated code instead
@@ -15,7 +16,6 @@ cd "$sdk"
 python tools/generate.py --check
 ruff check --no-cache . ../scenarios ../bench ../python-server
 ruff format --no-cache --check . ../scenarios ../bench ../python-server
-mypy --strict --cache-dir "$work/mypy"
 install_wheel
 install_node_packages
 pytest -rfEs -p no:cacheprovider "$@"

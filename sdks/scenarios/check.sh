@@ -16,5 +16,4 @@ if [[ "$(go env GOVERSION 2>/dev/null)" =~ ^go1\.([0-9]+) ]] && ((BASH_REMATCH[1
 else
     echo "skipped: the scenarios of the Go SDK need Go 1.27 or later" >&2
 fi
-MYPYPATH="$sdk/src" mypy --config-file "$sdk/pyproject.toml" --cache-dir "$work/mypy" .
 pytest -rfEs -p no:cacheprovider --timeout 300 "$@"

@@ -4,7 +4,7 @@
 
 use crate::steps::{Done, Failure, output, run, shown};
 use crate::tidy;
-use crate::tools::{self, BIOME, CARGO_DENY, GO, MYPY, RUFF, SHELLCHECK, TSC};
+use crate::tools::{self, BIOME, CARGO_DENY, GO, PYTHON, RUFF, SHELLCHECK, TSC};
 use crate::workspace::Workspace;
 use std::process::Command;
 
@@ -42,14 +42,15 @@ pub(crate) fn dependencies(workspace: &Workspace) -> Result<Done, Failure> {
     })
 }
 
-/// Type-checks the manual's example with mypy, and lints all Python files with Ruff.
+/// Lints all Python files with Ruff, and type-checks them with mypy.
 pub(crate) fn python(workspace: &Workspace) -> Result<Done, Failure> {
-    tools::with(workspace, &[MYPY], || {
-        run(
-            at_root(workspace, "mypy").args(["--strict", "--cache-dir=/dev/null", "docs/examples/bus_worker.py"]),
-            ADVICE,
-        )?;
-        tools::with(workspace, &[RUFF], || run(at_root(workspace, "ruff").args(["check", "--no-cache"]), ADVICE))
+    tools::with(workspace, &[RUFF], || {
+        run(at_root(workspace, "ruff").args(["check", "--no-cache"]), ADVICE)?;
+        tools::with(workspace, &[PYTHON], || {
+            let mut mypy = workspace.command(workspace.root.join("sdks/python/tools/check_types.sh"));
+            mypy.args(tidy::files_with_extension(&workspace.root, &["py"])?);
+            run(mypy.env("CARGO_TARGET_DIR", &workspace.target), ADVICE)
+        })
     })
 }
 
