@@ -88,9 +88,10 @@ const ARROWS: [(&str, &[&str]); 27] = [
 ];
 
 /// Further crates that a crate may name only as dev-dependencies.
-const FOR_TESTS: [(&str, &str); 4] = [
+const FOR_TESTS: [(&str, &str); 5] = [
     ("quorate-client", "quorate-model"),
     ("quorate-server", "quorate-kafka-wire"),
+    ("quorate-commands", "quorate-proto"),
     ("quorate-cli", "quorate-kafka-wire"),
     ("quorate-cli", "quorate-proto"),
 ];
