@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, texts, until
 
-from quorate import AsyncClient, AsyncTopics, Client, Compaction, QuorateError, Retention, v1
+from quorate import AsyncClient, Client, Compaction, QuorateError, Retention, v1
 from quorate._errors import error_for
 from quorate._queue_full import QueueFullCause
 
@@ -120,19 +120,6 @@ def test_a_full_queue_explains_only_timeouts_and_hides_no_doubt() -> None:
     assert cause.explain(timeout) is timeout
 
 
-@on_event_loop
-async def test_settings_that_an_older_node_ignores_are_logged(client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    queue: Any = {"queue": True, "acknowledged_retention": 0, "deduplication_window": 5}
-    compacted: Any = {"compaction": Compaction(), "partitioner": "murmur2"}
-    client.topics.create("jobs", **queue)
-    client.topics.create("prices", **compacted)
-    older = AsyncTopics(AsyncMock(call=AsyncMock(return_value=v1.CreateTopicResponse(topic=v1.Topic(name="jobs")))))
-    await older.create("jobs", queue=False, compaction=None)
-    assert "older version" not in caplog.text
-    await older.create("jobs", **queue, **compacted)
-    assert [name for name in queue | compacted if f"created without {name}" not in caplog.text] == []
-
-
 def test_only_a_new_tasks_topic_is_a_queue(client: Client) -> None:
     client.topics.create("old.tasks")
     for name in ("old", "new"):
@@ -140,22 +127,6 @@ def test_only_a_new_tasks_topic_is_a_queue(client: Client) -> None:
         bus.submit_task("mail", 1)
         bus.publish_event("placed", 1)
     assert [topic.name for topic in client.topics.list() if topic.queue] == ["new.tasks"]
-
-
-@on_event_loop
-async def test_the_bus_does_without_a_queue_during_an_upgrade(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with AsyncClient() as aio:
-        call = aio._cluster.call
-
-        async def refuse_queues(request: Any, response_type: Any, **options: Any) -> Any:
-            if isinstance(request, v1.CreateTopicRequest) and request.topic.queue:
-                raise error_for("NOT_YET_SUPPORTED", "queues need feature level 4")
-            return await call(request, response_type, **options)
-
-        monkeypatch.setattr(aio._cluster, "call", refuse_queues)
-        await aio.bus("shop", "till", partitions=2).submit_task("mail", 1)
-    tasks = client.topics.get("shop.tasks")
-    assert (tasks.queue, tasks.partitions) == (False, 2)
 
 
 @pytest.mark.parametrize(

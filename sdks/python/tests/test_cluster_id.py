@@ -17,7 +17,7 @@ OWN, OTHER = 0xF000_0000_0000_0010, 7
 
 
 class Node(grpc.GenericRpcHandler):
-    """Gives empty responses. It tells its id in the `header`, or as older nodes do, in the `map`."""
+    """Gives empty responses. It tells its id either in the `header` or in the `map`."""
 
     def __init__(self, tells: str = "header") -> None:
         self.cluster_id, self._tells = OWN, tells

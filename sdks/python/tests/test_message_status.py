@@ -187,8 +187,8 @@ async def test_many_callers_wait_longer_than_the_clients_timeout(
     async with AsyncClient(timeout=TIMEOUT) as aio:
         # A wait rightly fails if its first answer takes longer than the timeout, as it can on a busy machine. So the
         # timeout is shortened only once the waits with calls of their own have been answered, and ask again.
-        call = AsyncMock(wraps=aio._cluster.call_recent)
-        monkeypatch.setattr(aio._cluster, "call_recent", call)
+        call = AsyncMock(wraps=aio._cluster.call)
+        monkeypatch.setattr(aio._cluster, "call", call)
         waits = asyncio.gather(*(aio.messages.wait("workers", id) for _ in range(110)))
         while sum(it.args[0].wait.seconds > 0 for it in call.call_args_list) < _OWN_CALLS_MAX:
             assert not waits.done()

@@ -4,7 +4,6 @@ import json
 import re
 from datetime import timedelta
 from enum import Enum
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -61,16 +60,6 @@ def test_a_time_as_text_is_named(client: Client) -> None:
         client.subscriber("workers", reconnect_timeout=WRONG)
     with pytest.raises(TypeError, match="interval is '7d'"):
         client.schedules.put("weekly", "jobs", interval=WRONG)
-
-
-def test_an_object_with_the_fields_of_a_settings_class_is_accepted(client: Client) -> None:
-    retention: Any = SimpleNamespace(age=60, bytes=None, messages=None)
-    dead_letter: Any = SimpleNamespace(topic="failed", max_attempts=7)
-    client.topics.create("failed")
-
-    assert client.topics.create("jobs", retention=retention).retention.age.seconds == 60
-    workers = client.subscriptions.create("workers", "jobs", dead_letter=dead_letter)
-    assert workers.dead_letter_policy.max_delivery_attempts == 7
 
 
 def test_a_push_format_may_be_a_member_of_an_enum_of_strings() -> None:

@@ -166,20 +166,6 @@ async def test_a_list_by_revision_has_the_oldest_entries_of_each_partition_first
         assert [it.key async for it in aio.store("settings").list(page_size=2, by_revision=True)] == expected
 
 
-@on_event_loop
-async def test_a_list_by_revision_fails_before_a_page_in_another_order() -> None:
-    pages = [
-        v1.ListValuesResponse(entries=[v1.KeyValue(key="a")], next_page_token="partition"),
-        v1.ListValuesResponse(entries=[v1.KeyValue(key="b")], next_page_token="partition~0~key"),
-    ]
-    call = AsyncMock(side_effect=pages)
-    entries = AsyncStore(Mock(call=call), "settings", Mock()).list(by_revision=True)
-    assert (await anext(entries)).key == "a"
-    with fails("NOT_YET_SUPPORTED"):
-        await anext(entries)
-    assert [it.args[0].by_revision for it in call.call_args_list] == [True, True]
-
-
 def test_wrong_input_is_refused(client: Client, store: Store) -> None:
     store.put("k" * 1024, "longest")
     for key, reason in (("", "INVALID_ARGUMENT"), ("k" * 1025, "INVALID_ORDERING_KEY")):

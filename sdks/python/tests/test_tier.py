@@ -2,13 +2,12 @@
 
 from collections.abc import Iterator
 from typing import Any
-from unittest.mock import AsyncMock
 
 import grpc
 import pytest
-from waiting import attempts, fails, on_event_loop, publish, texts, until
+from waiting import attempts, fails, publish, texts, until
 
-from quorate import AsyncTopics, Client, Compaction, LocalRetention, v1
+from quorate import Client, Compaction, LocalRetention, v1
 from quorate._connections import read
 from quorate._errors import error_for
 
@@ -40,15 +39,6 @@ def test_messages_stay_readable_in_the_tier(client: Client) -> None:
     assert texts(client, "jobs") == ["0", "1", "2"]
     client.subscriptions.create("workers", "jobs", start="earliest")
     assert attempts(client, 3).keys() == {0, 1, 2}
-
-
-@on_event_loop
-async def test_an_older_node_is_noticed(caplog: pytest.LogCaptureFixture) -> None:
-    older = AsyncTopics(AsyncMock(call=AsyncMock(return_value=v1.CreateTopicResponse(topic=v1.Topic(name="jobs")))))
-    await older.create("jobs", local_retention=None)
-    assert "older version" not in caplog.text
-    await older.create("jobs", local_retention=LocalRetention(age=0))
-    assert "created without local_retention" in caplog.text
 
 
 def test_readers_and_subscribers_outlast_an_outage(client: Client, jobs: None, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,12 +1,11 @@
 """The jobs of a queue that nobody has handled."""
 
 from queue import Queue
-from unittest.mock import AsyncMock
 
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, publish, status, texts, until
 
-from quorate import AsyncClient, AsyncTopics, Client, v1
+from quorate import AsyncClient, Client, v1
 
 TO_RESULTS = v1.Route(to=[v1.RouteDestination(topic="results")])
 
@@ -70,15 +69,6 @@ def test_the_status_says_when_the_oldest_job_is_due(client: Client) -> None:
     client.subscriptions.create("workers", "jobs")
     client.publish("jobs", "reminder", delay=30 * 86_400)
     until(lambda: cleanup(client).HasField("oldest_due_time"))
-
-
-@on_event_loop
-async def test_a_setting_that_an_older_node_ignores_is_logged(client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    client.topics.create("plain", unhandled="report")
-    assert "older version" not in caplog.text
-    older = AsyncTopics(AsyncMock(call=AsyncMock(return_value=v1.CreateTopicResponse(topic=v1.Topic(queue=True)))))
-    await older.create("jobs", queue=True, unhandled="keep")
-    assert "created without unhandled" in caplog.text
 
 
 def test_a_bus_repeats_no_finished_task_and_loses_none_when_its_subscription_is_deleted(client: Client) -> None:

@@ -197,17 +197,13 @@ class AsyncTopics:
 
         If `queue` or `compaction` is given, and the existing topic is of the other kind, a warning is logged.
         The partitioner `murmur2` places keys as Kafka's Java producer does, and fixes the number of partitions.
-        `NOT_YET_SUPPORTED`: the node or its cluster is too old for a setting.
         """
         wire = _topic(name, settings)
         wire.keyed, wire.partitioner = keyed, "" if partitioner == "xxh3" else partitioner
 
         async def create() -> v1.Topic:
             request = v1.CreateTopicRequest(topic=wire, request_id=request_id())
-            created = (await self._cluster.call(request, v1.CreateTopicResponse)).topic
-            for setting in _ignored(wire, created):
-                log.warning("topic %s was created without %s, because the node runs an older version", name, setting)
-            return created
+            return (await self._cluster.call(request, v1.CreateTopicResponse)).topic
 
         async def get() -> v1.Topic:
             existing = await self.get(name)
@@ -446,16 +442,10 @@ def _check_class(name: str, value: object, kind: type, example: str) -> None:
         raise TypeError(f"{name} is {value!r:.80}; it must be {wanted}")
 
 
-def _check_fields(name: str, value: object, kind: type, example: str) -> None:
-    """Also accepts an object of another class that has all the fields of `kind`, because 0.4.0 did."""
-    if not all(hasattr(value, attribute) for attribute in kind.__annotations__):
-        _check_class(name, value, kind, example)
-
-
 def _retention(limits: Retention | None) -> v1.Retention | None:
     if not limits:
         return None
-    _check_fields("retention", limits, Retention, "age=timedelta(days=7)")
+    _check_class("retention", limits, Retention, "age=timedelta(days=7)")
     return _wire(v1.Retention, age=duration(limits.age, "retention.age"), bytes=limits.bytes, messages=limits.messages)
 
 
@@ -491,19 +481,6 @@ def _kind_differences(settings: TopicSettings, existing: v1.Topic) -> list[str]:
     return differences
 
 
-def _ignored(wanted: v1.Topic, created: v1.Topic) -> list[str]:
-    """Names the settings that a new topic lacks. Without reflection, an older node gets them, and drops them."""
-    lacking = {it.name for it, _ in wanted.ListFields()} - {it.name for it, _ in created.ListFields()}
-    ignored = sorted(lacking & {"deduplication_window", "acknowledged_retention", "compaction", "local_retention"})
-    if wanted.partitioner == "murmur2" and created.partitioner != "murmur2":
-        ignored.append("partitioner")
-    if "unhandled" in lacking and wanted.unhandled != "report":
-        ignored.append("unhandled")
-    if "queue" in lacking:
-        ignored.append("queue (retention deletes its unacknowledged messages)")
-    return ignored
-
-
 def _subscription(name: str, settings: SubscriptionSettings) -> v1.Subscription:
     if unknown := settings.keys() - SubscriptionSettings.__optional_keys__:
         raise TypeError(f"unknown subscription setting {min(unknown)!r}")
@@ -525,7 +502,7 @@ def _subscription(name: str, settings: SubscriptionSettings) -> v1.Subscription:
 def _dead_letter(policy: DeadLetter | None) -> v1.DeadLetterPolicy | None:
     if not policy:
         return None
-    _check_fields("dead_letter", policy, DeadLetter, "'failed-jobs', max_attempts=5")
+    _check_class("dead_letter", policy, DeadLetter, "'failed-jobs', max_attempts=5")
     check_number("dead_letter.max_attempts", policy.max_attempts)
     return _wire(v1.DeadLetterPolicy, topic=policy.topic, max_delivery_attempts=policy.max_attempts)
 
@@ -533,7 +510,7 @@ def _dead_letter(policy: DeadLetter | None) -> v1.DeadLetterPolicy | None:
 def _circuit_breaker(breaker: CircuitBreaker | None) -> v1.CircuitBreaker | None:
     if not breaker:
         return None
-    _check_fields("circuit_breaker", breaker, CircuitBreaker, "")
+    _check_class("circuit_breaker", breaker, CircuitBreaker, "")
     return _wire(
         v1.CircuitBreaker,
         failure_percent=breaker.failure_percent,
@@ -546,7 +523,7 @@ def _circuit_breaker(breaker: CircuitBreaker | None) -> v1.CircuitBreaker | None
 def _push(push: Push | None) -> v1.PushConfig | None:
     if not push:
         return None
-    _check_fields("push", push, Push, "'https://example.com/orders'")
+    _check_class("push", push, Push, "'https://example.com/orders'")
     config = _wire(v1.PushConfig, url=push.url, max_concurrency=push.max_concurrency)
     # The errors of `_wire` show the value, which must not happen to a secret.
     config.MergeFrom(v1.PushConfig(secret=push.secret))

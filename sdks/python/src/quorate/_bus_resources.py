@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from . import v1
 from ._admin import DeadLetter, Retry, TopicSettings
 from ._bus_handler import BusHandler, HandlerOptions
-from ._errors import QuorateError, error_for
+from ._errors import error_for
 lazy from ._client import AsyncClient
 
 
@@ -48,19 +48,13 @@ class BusResources:
             return self._topic_ids[kind]
 
     async def _create_topic(self, name: str, *, keyed: bool = False, queue: bool = False) -> None:
-        try:
-            # A failed task can be redriven for seven days. An operator may have made the other topics queues too.
-            settings = TopicSettings(queue=True, acknowledged_retention=7 * 24 * 3600) if queue else TopicSettings()
-            settings["partitions"] = self._partitions
-            await self._client.topics.create(name, keyed=keyed, if_missing=True, **settings)
-        except QuorateError as error:
-            if not queue or error.reason != "NOT_YET_SUPPORTED":
-                raise
-            # Queues need all nodes to be upgraded.
-            await self._create_topic(name)
+        # A failed task can be redriven for seven days. An operator may have made the other topics queues too.
+        settings = TopicSettings(queue=True, acknowledged_retention=7 * 24 * 3600) if queue else TopicSettings()
+        settings["partitions"] = self._partitions
+        await self._client.topics.create(name, keyed=keyed, if_missing=True, **settings)
 
     async def check_task_subscription(self, name: str) -> None:
-        """Asks the broker every time: older nodes never deliver a task that was published without a subscription."""
+        """Asks the broker every time: outside a queue, a task published without a subscription is never delivered."""
         called = time.monotonic()
         # The lock is fair, so submissions keep their order. Those that wait for it share the next check.
         async with self._checking:

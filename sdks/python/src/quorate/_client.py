@@ -211,7 +211,7 @@ class AsyncClient:
         `metadata["replier"]` is the replier's consumer name.
 
         With `retry_elsewhere`, the broker sends the request once more, to another replier, if the first fails it or is
-        lost. It may then be executed twice. Older nodes ignore this.
+        lost. It may then be executed twice.
         """
         check_range("timeout", timeout, 0.001, 30)
         with call_span("send", name):

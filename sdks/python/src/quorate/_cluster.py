@@ -7,7 +7,6 @@ node as soon as the map shows its successor.
 
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any
 
 from google.protobuf.message import Message
@@ -17,7 +16,6 @@ from ._batch import partition_for_key
 from ._connections import Connections, method_path, serialize
 from ._credentials import Authorization, Tls
 from ._errors import QuorateError, error_for
-from ._known_fields import REQUESTS_WITH_SETTINGS, check_fields
 from ._leaders import Leaders
 from ._waiting import Backoff
 
@@ -37,8 +35,6 @@ class Cluster:
         self._addresses: dict[int, str] = {}
         self._leaders = Leaders()
         self._was_refreshed = False
-        # Set while the last map came from another cluster, whose topic ids mean other topics.
-        self._mismatch: QuorateError | None = None
         self._connections = connections = Connections(seeds, tls, key, weakref.WeakMethod(self._follow))
         self.stream, self.close, self.is_open = connections.stream, connections.close, connections.is_open
         self.is_inherited, self.refuse_inherited = connections.is_inherited, connections.refuse_inherited
@@ -65,8 +61,6 @@ class Cluster:
         while True:
             try:
                 async with self._connections.attempt(prefer, backoff) as (channel, metadata):
-                    if isinstance(request, REQUESTS_WITH_SETTINGS):
-                        await check_fields(channel, metadata, request, min(backoff.remaining(), _ATTEMPT_SECONDS))
                     rpc: Any = channel.unary_unary(method_path(type(request)), serialize, response_type.FromString)
                     limit = min(backoff.remaining(), _ATTEMPT_SECONDS) if idempotent else backoff.remaining()
                     call = rpc(request, metadata=metadata, timeout=limit)
@@ -88,18 +82,6 @@ class Cluster:
                 prefer = None
                 await backoff.wait(error)
 
-    async def call_recent[M: Message](
-        self, request: Message, response_type: type[M], *, timeout: float | None = None
-    ) -> M:
-        """Like `call`, for an idempotent RPC that older nodes lack. They give `NOT_YET_SUPPORTED`."""
-        try:
-            return await self.call(request, response_type, timeout=timeout)
-        except QuorateError as error:
-            if error.reason != "UNIMPLEMENTED":
-                raise
-            text = "the node runs an older version, which doesn't know this request"
-            raise replace(error_for("NOT_YET_SUPPORTED", text), maybe_executed=error.maybe_executed) from None
-
     async def topic(self, name: str) -> v1.TopicPlacement:
         if name not in self.topics:
             await self.refresh()
@@ -113,8 +95,6 @@ class Cluster:
 
     def current(self, topic: v1.TopicPlacement) -> v1.TopicPlacement:
         """Returns a topic's latest placement. A new topic with the same name doesn't count."""
-        if self._mismatch:
-            raise replace(self._mismatch)
         latest = self.topics.get(topic.name)
         if latest is None or latest.topic_id != topic.topic_id:
             raise error_for("TOPIC_NOT_FOUND", f"topic {topic.name!r} was deleted")
@@ -158,14 +138,13 @@ class Cluster:
             self._connections.leave_hung_node(node_id)
 
     def _check_id(self, new: v1.ClusterMap) -> None:
-        """Older nodes don't check the id of a call, so only their maps show that they belong to another cluster."""
+        """A call that began before the client knew its cluster's id carries none, so any cluster answers it."""
         if not self._connections.cluster_id.accepts(new.cluster_id):
-            self._mismatch = error_for("CLUSTER_MISMATCH", f"node {new.node_id} belongs to another cluster than before")
-            raise replace(self._mismatch)
+            raise error_for("CLUSTER_MISMATCH", f"node {new.node_id} belongs to another cluster than before")
 
     def _merge(self, new: v1.ClusterMap) -> None:
         self._check_id(new)
-        self._mismatch, self._was_refreshed = None, True
+        self._was_refreshed = True
         self._follow_leaders(new)
         if new.version < self.map.version:
             return

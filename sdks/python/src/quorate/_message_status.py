@@ -50,8 +50,8 @@ class MessageStatus:
         attempts: The attempts so far, while it is running, retrying or dead.
         next_time: When it is due, while it is scheduled or retrying.
         last_error: The error of the last failed attempt, while it is running, retrying or dead. Empty: none is known.
-        unknown_reason: Why the state is "unknown", such as "not_found" or "filtered". Empty: the state is another, or
-            the node runs 0.4.0. Comparisons ignore it.
+        unknown_reason: Why the state is "unknown", such as "not_found" or "filtered". Empty: the state is another.
+            Comparisons ignore it.
     """
 
     state: MessageState
@@ -83,10 +83,7 @@ class Cancellation:
 
 
 class AsyncMessages:
-    """Looks up and cancels the messages of a subscription. This is `client.messages`.
-
-    `NOT_YET_SUPPORTED`: the node or its cluster is too old.
-    """
+    """Looks up and cancels the messages of a subscription. This is `client.messages`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -97,7 +94,7 @@ class AsyncMessages:
     async def status(self, subscription: str, message_id: str) -> MessageStatus:
         """Returns the state of a message in a subscription. For a task of a bus, `subscription` may be empty."""
         request = v1.GetMessageStatusRequest(subscription=subscription, message_id=message_id)
-        return _status_of((await self._cluster.call_recent(request, v1.GetMessageStatusResponse)).status)
+        return _status_of((await self._cluster.call(request, v1.GetMessageStatusResponse)).status)
 
     async def wait(self, subscription: str, message_id: str, *, timeout: float | None = None) -> MessageStatus:
         """Like `status`, once the message has ended. Raises `TimeoutError` after `timeout`, which changes nothing.
@@ -139,7 +136,7 @@ class AsyncMessages:
         # The time for which the node is asked to wait must not use up the client's timeout.
         timeout = self._cluster.timeout + seconds
         async with self._own_calls:
-            response = await self._cluster.call_recent(request, v1.GetMessageStatusResponse, timeout=timeout)
+            response = await self._cluster.call(request, v1.GetMessageStatusResponse, timeout=timeout)
         return _status_of(response.status)
 
     async def _poll(self, subscription: str, message_id: str) -> MessageStatus:
@@ -155,13 +152,13 @@ class AsyncMessages:
 
         The message stays in its topic. Repeating the call is safe. `subscription` is as in `status`.
 
-        With `even_if_running`, a running message is cancelled too, except by an older node. It gets no further attempt.
-        Its handler may still finish, and can check `lease_lost`.
+        With `even_if_running`, a running message is cancelled too. It gets no further attempt. Its handler may still
+        finish, and can check `lease_lost`.
         """
         request = v1.CancelMessageRequest(
             subscription=subscription, message_id=message_id, even_if_running=even_if_running
         )
-        response = await self._cluster.call_recent(request, v1.CancelMessageResponse)
+        response = await self._cluster.call(request, v1.CancelMessageResponse)
         return Cancellation(response.cancelled, _status_of(response.status))
 
     async def list_by_state(

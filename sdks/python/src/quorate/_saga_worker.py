@@ -76,12 +76,7 @@ class StepWorker:
                 raise
             # A poll makes the broker create the subscription. Its attempts wait until the policy applies.
             await self._poll(0)
-        if not (await subscriptions.update(name, retry=self._retry)).retries_steps:
-            log.warning(
-                "the retry policy of %s has no effect until all nodes are upgraded, "
-                "and `quorate cluster finish-upgrade` has finished a held upgrade",
-                self._step,
-            )
+        await subscriptions.update(name, retry=self._retry)
 
     async def run(self) -> None:
         """Takes attempts until `stop`. After an error, the running ones continue."""

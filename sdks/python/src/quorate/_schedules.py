@@ -28,7 +28,7 @@ class ScheduleTiming(TypedDict, total=False):
         time_zone: For `cron`: a name of the IANA database, such as "Europe/Berlin", or a `ZoneInfo`. Default "UTC".
         interval: Whole seconds, from 1 s to 366 days. The occurrences are its multiples since `start`, or else 1970.
         start: For `interval`: the first occurrence. Those before the put are left out. Give a fixed time, because
-            another start is another timing. It needs feature level 6.
+            another start is another timing.
         missed: What is published after downtime, which is when an occurrence is more than a minute late. "latest", the
             default, is the newest occurrence, "skip" that one unless it is late too, and "all" the newest
             `missed_limit`.
@@ -63,7 +63,7 @@ class AsyncSchedules:
     """Administers schedules, which publish each occurrence exactly once. This is `client.schedules`.
 
     Results are the messages of `quorate.v1`. Their `warnings` say if a timing probably doesn't mean what was intended.
-    `RESOURCE_NOT_FOUND`: there is no such schedule. `NOT_YET_SUPPORTED`: the node or its cluster is too old.
+    `RESOURCE_NOT_FOUND`: there is no such schedule.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -93,14 +93,14 @@ class AsyncSchedules:
 
     async def get(self, name: str) -> v1.Schedule:
         """Returns a schedule with its `next_times`, and with its `status` if the partition's leader answers."""
-        return (await self._cluster.call_recent(v1.GetScheduleRequest(name=name), v1.GetScheduleResponse)).schedule
+        return (await self._cluster.call(v1.GetScheduleRequest(name=name), v1.GetScheduleResponse)).schedule
 
     async def list(self, topic: str = "") -> Sequence[v1.Schedule]:
         """Returns the schedules that the caller may see, by name: those of a topic, or all."""
         schedules: list[v1.Schedule] = []
         request = v1.ListSchedulesRequest(topic=topic, page_size=1_000)
         while True:
-            page = await self._cluster.call_recent(request, v1.ListSchedulesResponse)
+            page = await self._cluster.call(request, v1.ListSchedulesResponse)
             schedules += page.schedules
             if not page.next_page_token:
                 return schedules
@@ -112,29 +112,29 @@ class AsyncSchedules:
         Those that were already due are dropped, and counted in `status.dropped_total`.
         """
         request = v1.PauseScheduleRequest(name=name)
-        return (await self._cluster.call_recent(request, v1.PauseScheduleResponse)).schedule
+        return (await self._cluster.call(request, v1.PauseScheduleResponse)).schedule
 
     async def resume(self, name: str) -> v1.Schedule:
         """Ends a pause."""
         request = v1.ResumeScheduleRequest(name=name)
-        return (await self._cluster.call_recent(request, v1.ResumeScheduleResponse)).schedule
+        return (await self._cluster.call(request, v1.ResumeScheduleResponse)).schedule
 
     async def run(self, name: str) -> str:
         """Publishes the message once more, now, with the caller's permissions. Returns its message id."""
         request = v1.RunScheduleRequest(name=name, request_id=request_id())
-        return (await self._cluster.call_recent(request, v1.RunScheduleResponse)).message_id
+        return (await self._cluster.call(request, v1.RunScheduleResponse)).message_id
 
     async def delete(self, name: str) -> None:
         """Deletes a schedule. Its published messages stay."""
         try:
-            await self._cluster.call_recent(v1.DeleteScheduleRequest(name=name), v1.DeleteScheduleResponse)
+            await self._cluster.call(v1.DeleteScheduleRequest(name=name), v1.DeleteScheduleResponse)
         except QuorateError as error:
             # An attempt whose answer was lost may have deleted it.
             if error.reason != "RESOURCE_NOT_FOUND" or not error.maybe_executed:
                 raise
 
     async def _put(self, request: v1.PutScheduleRequest) -> v1.Schedule:
-        return (await self._cluster.call_recent(request, v1.PutScheduleResponse)).schedule
+        return (await self._cluster.call(request, v1.PutScheduleResponse)).schedule
 
 
 def definition(name: str, topic: str, data: object, settings: ScheduleSettings) -> v1.Schedule:

@@ -60,7 +60,6 @@ class AsyncSchemas:
         """Creates a schema, or adds a revision. A revision that has this definition already becomes the newest instead.
 
         `SCHEMA_INCOMPATIBLE`: the readers or the messages of an earlier revision wouldn't fit. `force` allows that.
-        `NOT_YET_SUPPORTED`: the cluster is too old for one of the arguments below. "full" works with any cluster.
 
         Args:
             definition: The schema's text. An Avro schema or a JSON Schema may also be a `dict`, which is sent as JSON.
@@ -94,7 +93,7 @@ class AsyncSchemas:
 
     async def get(self, name: str) -> v1.Schema:
         """Returns a schema with its revisions, the oldest first. `RESOURCE_NOT_FOUND`: there is no such schema."""
-        return _with_defaults((await self._cluster.call(v1.GetSchemaRequest(name=name), v1.GetSchemaResponse)).schema)
+        return (await self._cluster.call(v1.GetSchemaRequest(name=name), v1.GetSchemaResponse)).schema
 
     async def list(self) -> Sequence[v1.Schema]:
         """Returns the schemas that the caller may see, without their definitions."""
@@ -102,7 +101,7 @@ class AsyncSchemas:
         request = v1.ListSchemasRequest(page_size=1_000)
         while True:
             page = await self._cluster.call(request, v1.ListSchemasResponse)
-            schemas += map(_with_defaults, page.schemas)
+            schemas += page.schemas
             if not page.next_page_token:
                 return schemas
             request.page_token = page.next_page_token
@@ -139,12 +138,6 @@ class AsyncSchemas:
             wire = v1.TopicSchema(name=schema, encoding=_ENCODINGS[encoding], registry_header=registry_header)
         reply = await self._cluster.call(v1.SetTopicSchemaRequest(topic=topic, schema=wire), v1.SetTopicSchemaResponse)
         return reply.schema if reply.HasField("schema") else None
-
-
-def _with_defaults(schema: v1.Schema) -> v1.Schema:
-    # An older node names no compatibility.
-    schema.compatibility = schema.compatibility or _COMPATIBILITIES["full"]
-    return schema
 
 
 def _put_request(

@@ -1,12 +1,11 @@
 """Key-value stores: the last message of each key, in a topic that is keyed and compacted."""
 
 from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import replace
 
 from . import v1
 from ._admin import request_id
 from ._cluster import Cluster
-from ._errors import QuorateError, check_range, error_for
+from ._errors import QuorateError, check_range
 from ._payload import to_bytes
 from ._watch import AsyncWatch, Entry, Follower
 
@@ -66,8 +65,7 @@ class AsyncStore:
         appears once, unless a leader changes in a cluster with encrypted directories.
 
         With `by_revision`, the entries come by partition, and in each the oldest revision comes first. Such a list
-        reads the store's whole log, and a key that is put meanwhile may appear again. `NOT_YET_SUPPORTED`: a node of
-        0.4.0 has answered in another order.
+        reads the store's whole log, and a key that is put meanwhile may appear again.
         """
         token: str | None = ""
         while token is not None:
@@ -100,10 +98,6 @@ class AsyncStore:
             by_revision=by_revision,
         )
         page = await self._cluster.call(request, v1.ListValuesResponse)
-        # A node of 0.4.0 ignores the field. Its order differs exactly when its token names a key, which "~" marks.
-        if by_revision and "~" in page.next_page_token:
-            text = "a node runs version 0.4.0, which can't list this store by revision; upgrade the cluster"
-            raise replace(error_for("NOT_YET_SUPPORTED", text), metadata={"field": "by_revision"})
         return [Entry(wire) for wire in page.entries], page.next_page_token or None
 
     async def _write[M: (v1.PutValueResponse, v1.DeleteValueResponse)](

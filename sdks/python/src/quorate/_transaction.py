@@ -35,7 +35,7 @@ class AsyncTransaction:
 
     def __init__(self, cluster: Cluster, id: str | None) -> None:
         self._cluster = cluster
-        self._request = v1.CommitTransactionRequest(transaction_id=id or request_id(), refuse_long_delays=True)
+        self._request = v1.CommitTransactionRequest(transaction_id=id or request_id())
         self._deliveries: list[AsyncDelivery] = []
         self._was_sent = self._in_doubt = False
         self._response: v1.CommitTransactionResponse | None = None

@@ -64,13 +64,7 @@ def _direct_client(cluster: DevCluster) -> Client:
 
 
 def _schema_names(client: Client) -> set[str]:
-    try:
-        return {schema.name for schema in client.schemas.list()}
-    except QuorateError as error:
-        # The oldest nodes have no schemas.
-        if error.reason not in ("UNIMPLEMENTED", "NOT_YET_SUPPORTED"):
-            raise
-        return set()
+    return {schema.name for schema in client.schemas.list()}
 
 
 def _delete_resources(cluster: DevCluster) -> None:
