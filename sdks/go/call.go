@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"errors"
 	"io"
 	mathrand "math/rand/v2"
 	"path"
@@ -14,10 +13,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
@@ -101,19 +98,6 @@ func (r retryingConn) NewStream(
 	return to.node.conn.NewStream(call.ctx, desc, method, options...)
 }
 
-// recentConn is a retryingConn for RPCs that older nodes don't have. There, they fail with [ErrNotYetSupported].
-type recentConn struct{ retryingConn }
-
-func (r recentConn) Invoke(ctx context.Context, method string, in, out any, options ...grpc.CallOption) error {
-	err := r.retryingConn.Invoke(ctx, method, in, out, options...)
-	failure, ok := errors.AsType[*Error](err)
-	if ok && failure.Reason == ErrUnrecognised && status.Code(err) == codes.Unimplemented {
-		return newError(ErrNotYetSupported, "the node runs an older version, which doesn't know %s", path.Base(method)).
-			withExecuted(failure.Executed == MaybeExecuted)
-	}
-	return err
-}
-
 // withRequestID reports whether a request has the field request_id. If that is empty, it returns a copy with an id.
 func withRequestID(request any) (any, bool) {
 	message, ok := request.(proto.Message)
@@ -183,9 +167,6 @@ func (c call) failed(cause error) *Error {
 func (c *Client) invoke(ctx context.Context, to route, method string, in, out any, options ...grpc.CallOption) *Error {
 	call, failure := c.begin(ctx, to)
 	if failure != nil {
-		return failure
-	}
-	if failure := call.checkSettings(in); failure != nil {
 		return failure
 	}
 	var reached peer.Peer

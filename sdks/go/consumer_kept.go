@@ -44,6 +44,7 @@ func (k *consumer) moveToUnaryCalls(l *lease) {
 	s := k.kept[partition]
 	if s == nil {
 		s = newSubscribeStream()
+		s.isUnary = true
 		s.keptPartitions[partition], k.kept[partition] = true, s
 		go k.serveKept(partition, s)
 	}

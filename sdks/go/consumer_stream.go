@@ -35,7 +35,7 @@ type subscribeStream struct {
 	leases          map[batch.AckID]*lease
 	chains          map[keyRef]*keyChain
 	arrived         uint64
-	hasRanges       bool // The node has sent ranges, so it accepts them. An older one doesn't.
+	isUnary         bool // It queues the requests of kept leases for unary calls, which take no ranges.
 
 	// What the writer sends next.
 	wake     signal
@@ -171,28 +171,20 @@ func (k *consumer) write(ctx context.Context, s *subscribeStream, stream pb.Subs
 }
 
 func (k *consumer) receive(s *subscribeStream, response *pb.SubscribeResponse) *Error {
-	deliveries, settlements := response.GetDeliveryRanges().GetRanges(), response.GetSettlementRanges().GetRanges()
-	for _, delivery := range response.GetDeliveries().GetDeliveries() {
-		deliveries = append(deliveries, &pb.DeliveryRange{First: delivery})
-	}
-	for _, settlement := range response.GetSettlements().GetSettlements() {
-		settlements = append(settlements, &pb.SettlementRange{First: settlement})
-	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	s.hasRanges = s.hasRanges || response.GetDeliveryRanges() != nil
 	if ended := response.GetEnded(); ended != nil {
 		s.endedPartitions[ended.Partition] = true
 		if ended.LeasesKept {
 			k.keepPartition(s, ended.Partition)
 		}
 	}
-	for _, wire := range deliveries {
+	for _, wire := range response.GetDeliveryRanges().GetRanges() {
 		if err := k.prefetch(s, wire); err != nil {
 			return err
 		}
 	}
-	for _, wire := range settlements {
+	for _, wire := range response.GetSettlementRanges().GetRanges() {
 		k.settledRange(s, wire.GetFirst(), wire.Following)
 	}
 	for _, ackID := range response.GetRecall().GetAckIds() {
@@ -372,7 +364,7 @@ func (s *subscribeStream) take(l *lease) {
 // ack joins the previous request if possible. The order of acks and nacks is kept: a nack revokes later deliveries.
 func (s *subscribeStream) ack(l *lease) {
 	l.sent = pb.Action_ACTION_ACK
-	if !s.hasRanges {
+	if s.isUnary {
 		s.ackByID(l.ackID.String())
 		return
 	}

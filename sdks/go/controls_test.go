@@ -13,7 +13,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	quorate "example.com/quorate/sdks/go"
@@ -181,32 +180,6 @@ func TestTheMessagesOfARangeAreDeliveredAsTheyAreRead(t *testing.T) {
 		f.equal(next(f, delivered), read)
 	}
 	f.awaitBacklog(0)
-}
-
-// withoutRanges opens subscriptions as if the node were too old for ranges.
-type withoutRanges struct{ grpc.ClientStream }
-
-func (w withoutRanges) SendMsg(message any) error {
-	if request, ok := message.(*pb.SubscribeRequest); ok && request.GetOpen() != nil {
-		request.GetOpen().Ranges = false
-	}
-	return w.ClientStream.SendMsg(message)
-}
-
-func TestConsumeWorksWithoutRanges(t *testing.T) {
-	f := setUp(t, quorate.WithDialOptions(grpc.WithStreamInterceptor(func(
-		ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
-		options ...grpc.CallOption,
-	) (grpc.ClientStream, error) {
-		stream, err := open(ctx, desc, conn, method, options...)
-		return withoutRanges{stream}, err
-	})))
-	f.topic()
-	f.subscribe()
-	f.publish(numbered(50, 3)...)
-	stop := f.consume(func(context.Context, *quorate.Delivery) error { return nil }, quorate.WithPrefetch(10, 1<<20))
-	f.awaitBacklog(0)
-	f.ok(stop())
 }
 
 func TestARequestAboveTheSizeLimitOfGRPCHasAReason(t *testing.T) {

@@ -66,13 +66,12 @@ func messageStatusOf(wire *pb.MessageStatus) MessageStatus {
 
 // messageService retries every call. Its timeouts allow for a request that waits this long at its node.
 func (c *Client) messageService(wait time.Duration) pb.MessageServiceClient {
-	return pb.NewMessageServiceClient(recentConn{retryingConn{client: c, isIdempotent: true, wait: wait}})
+	return pb.NewMessageServiceClient(retryingConn{client: c, isIdempotent: true, wait: wait})
 }
 
 // MessageStatus returns the status of a message in a subscription. For a task of a bus, subscription may be empty.
 //
-// The sender of a task may ask without a permission on its subscription. The call fails with [ErrNotYetSupported]
-// until all nodes are upgraded.
+// The sender of a task may ask without a permission on its subscription.
 func (c *Client) MessageStatus(ctx context.Context, subscription, id string) (MessageStatus, error) {
 	return c.messageStatus(ctx, subscription, id, 0)
 }
@@ -116,8 +115,8 @@ func (c *Client) CancelMessage(ctx context.Context, subscription, id string) (Ca
 	return c.cancelMessage(ctx, &pb.CancelMessageRequest{MessageId: id, Subscription: subscription})
 }
 
-// CancelMessageEvenIfRunning is [Client.CancelMessage], but also cancels a running message, except at an older node.
-// The message gets no further attempt. Its handler may still finish, and can check [Delivery.LeaseLost].
+// CancelMessageEvenIfRunning is [Client.CancelMessage], but also cancels a running message. The message gets no
+// further attempt. Its handler may still finish, and can check [Delivery.LeaseLost].
 func (c *Client) CancelMessageEvenIfRunning(ctx context.Context, subscription, id string) (Cancellation, error) {
 	request := &pb.CancelMessageRequest{MessageId: id, Subscription: subscription, EvenIfRunning: true}
 	return c.cancelMessage(ctx, request)
@@ -162,11 +161,7 @@ func (c *Client) ListMessages(
 		for request := query.toWire(subscription); ; {
 			page, err := c.messageService(0).ListMessages(ctx, request)
 			if err == nil && len(page.Statuses) != len(page.Messages) {
-				err = newError(ErrNotYetSupported, "the node has listed messages without their states")
-			}
-			if err == nil && query.NewestFirst && !page.NewestFirst {
-				err = newError(ErrNotYetSupported, "the node runs an older version, which can't list newest first").
-					with("field", "newest_first")
+				err = newError(ErrInternal, "the node has listed messages without their states")
 			}
 			if err != nil {
 				yield(ListedMessage{}, err)

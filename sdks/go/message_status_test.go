@@ -9,12 +9,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	reflection "google.golang.org/grpc/reflection/grpc_reflection_v1"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/types/descriptorpb"
-
 	quorate "example.com/quorate/sdks/go"
 	pb "example.com/quorate/sdks/go/quoratev1"
 )
@@ -336,37 +330,4 @@ func TestAWrongQuestionAboutAMessageNamesItsField(t *testing.T) {
 	f.failsAt(errorOf(f.list("", quorate.MessageQuery{})), quorate.ErrInvalidName, "subscription")
 	f.fails(errorOf(f.list(f.name+"missing", quorate.MessageQuery{})), quorate.ErrSubscriptionNotFound)
 	f.fails(errorOf(f.list(f.name, quorate.MessageQuery{Filter: "("})), quorate.ErrInvalidFilter)
-}
-
-func TestAnOlderNodeListsNoMessagesNewestFirst(t *testing.T) {
-	f := setUp(t, beforeCalls(func(request any) {
-		if list, ok := request.(*pb.ListMessagesRequest); ok {
-			list.NewestFirst = false
-		}
-	}))
-	f.topic()
-	f.subscribe()
-	newest := quorate.MessageQuery{NewestFirst: true}
-	f.failsAt(errorOf(f.list(f.name, newest)), quorate.ErrNotYetSupported, "newest_first")
-}
-
-func TestAnOlderNodeListsNoMessagesByState(t *testing.T) {
-	withoutTheField := afterResponses(func(response any) error {
-		answer, _ := response.(*reflection.ServerReflectionResponse)
-		if files := answer.GetFileDescriptorResponse(); files != nil {
-			file := &descriptorpb.FileDescriptorProto{
-				Package:     proto.String("quorate.v1"),
-				MessageType: []*descriptorpb.DescriptorProto{{Name: proto.String("ListMessagesRequest")}},
-			}
-			files.FileDescriptorProto = [][]byte{must(proto.Marshal(file))}
-		}
-		return nil
-	})
-	f := setUp(t, withoutTheField, aroundCalls(func(request any, invoke func() error) error {
-		if _, isList := request.(*pb.ListMessagesRequest); isList {
-			return status.Error(codes.InvalidArgument, "an older node would miss the topic")
-		}
-		return invoke()
-	}))
-	f.failsAt(errorOf(f.list(f.name, quorate.MessageQuery{})), quorate.ErrNotYetSupported, "subscription")
 }

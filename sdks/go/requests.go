@@ -36,7 +36,7 @@ func (c *Client) Request(ctx context.Context, name string, request Payload) (Pay
 }
 
 // RequestWithRetry is [Client.Request] with one more try, at another replier, after [ErrRequestFailed] or
-// [ErrReplierLost]. So the request may be executed twice. Both tries share the timeout. Older nodes make only one.
+// [ErrReplierLost]. So the request may be executed twice. Both tries share the timeout.
 func (c *Client) RequestWithRetry(ctx context.Context, name string, request Payload) (Payload, error) {
 	return c.request(ctx, name, request, true)
 }

@@ -41,7 +41,7 @@ func Cron(expression, timeZone string) Timing { return Timing{cron: expression, 
 func Every(interval time.Duration) Timing { return Timing{interval: durationpb.New(interval)} }
 
 // EveryFrom is start, and the times that follow it at an interval. Occurrences before the put are left out. Give a
-// fixed time, because another start is another timing. It needs feature level 6.
+// fixed time, because another start is another timing.
 func EveryFrom(interval time.Duration, start time.Time) Timing {
 	return Timing{interval: durationpb.New(interval), start: timestamppb.New(start)}
 }
@@ -73,15 +73,14 @@ type ScheduleSpec struct {
 
 // scheduleService retries every call.
 func (c *Client) scheduleService() pb.ScheduleServiceClient {
-	return pb.NewScheduleServiceClient(recentConn{retryingConn{client: c, isIdempotent: true}})
+	return pb.NewScheduleServiceClient(retryingConn{client: c, isIdempotent: true})
 }
 
 // PutSchedule creates a schedule, or replaces its definition. A service can call it at each start: that changes
 // nothing, and ends no pause. The schedule publishes with the permissions of the caller who has last changed it.
 //
-// It fails with [ErrInvalidArgument] for a wrong timing, whose field is in the error's Metadata["field"], and with
-// [ErrNotYetSupported] until all nodes are upgraded. The result's Warnings say if the timing probably doesn't mean what
-// was intended.
+// It fails with [ErrInvalidArgument] for a wrong timing, whose field is in the error's Metadata["field"]. The result's
+// Warnings say if the timing probably doesn't mean what was intended.
 func (c *Client) PutSchedule(ctx context.Context, spec ScheduleSpec) (*pb.Schedule, error) {
 	return c.putSchedule(ctx, spec, &pb.PutScheduleRequest{})
 }

@@ -1,7 +1,6 @@
 package quorate_test
 
 import (
-	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -201,30 +200,4 @@ func TestAWrongScheduleNamesItsField(t *testing.T) {
 	moved := quorate.ScheduleSpec{Name: f.name, Topic: f.name + "x", Timing: seldom()}
 	f.failsAt(put(moved), quorate.ErrInvalidArgument, "topic")
 	f.failsAt(with(quorate.Message{OrderingKey: "new"}), quorate.ErrInvalidArgument, "message.ordering_key")
-}
-
-func TestAnOlderNodeHasNoSchedulesOrStates(t *testing.T) {
-	f := setUp(t, aroundCalls(func(request any, invoke func() error) error {
-		switch request.(type) {
-		case *pb.GetMessageStatusRequest, *pb.CancelMessageRequest:
-		default:
-			if !strings.Contains(fmt.Sprintf("%T", request), "Schedule") {
-				return invoke()
-			}
-		}
-		return status.Error(codes.Unimplemented, "")
-	}))
-	c, spec := f.client, f.schedule(seldom())
-	for _, err := range []error{
-		errorOf(c.PutSchedule(f.ctx, spec)), errorOf(c.CreateSchedule(f.ctx, spec)),
-		errorOf(c.PreviewSchedule(f.ctx, spec)), errorOf(c.Schedule(f.ctx, "a")), errorOf(c.Schedules(f.ctx, "")),
-		errorOf(c.PauseSchedule(f.ctx, "a")), errorOf(c.ResumeSchedule(f.ctx, "a")), errorOf(c.RunSchedule(f.ctx, "a")),
-		c.DeleteSchedule(f.ctx, "a"), errorOf(c.MessageStatus(f.ctx, "a", "id")),
-		errorOf(c.WaitForMessage(f.ctx, "a", "id")), errorOf(c.CancelMessage(f.ctx, "a", "id")),
-	} {
-		f.equal(f.fails(err, quorate.ErrNotYetSupported).Executed, quorate.NotExecuted)
-	}
-	// Calls through Conn keep their released error.
-	_, err := pb.NewScheduleServiceClient(c.Conn()).GetSchedule(f.ctx, &pb.GetScheduleRequest{Name: "a"})
-	f.equal(errors.Is(err, quorate.ErrUnrecognised), true)
 }

@@ -115,8 +115,7 @@ func (c *Client) schemaService() pb.SchemaServiceClient {
 }
 
 // PutSchema creates a schema, or adds a revision. A revision that has this definition already becomes the newest
-// instead. It fails with [ErrSchemaIncompatible] if the readers or the messages of an earlier revision wouldn't fit,
-// and with [ErrNotYetSupported] if the cluster is too old for an option. [CompatibilityFull] works with any cluster.
+// instead. It fails with [ErrSchemaIncompatible] if the readers or the messages of an earlier revision wouldn't fit.
 func (c *Client) PutSchema(
 	ctx context.Context, name string, kind pb.SchemaType, definition string, options ...SchemaOption,
 ) (*pb.PutSchemaResponse, error) {
@@ -156,15 +155,7 @@ func (c *Client) putSchema(
 // Schema returns a schema with its revisions, the oldest first. It fails with [ErrResourceNotFound] if there is none.
 func (c *Client) Schema(ctx context.Context, name string) (*pb.Schema, error) {
 	response, err := c.schemaService().GetSchema(ctx, &pb.GetSchemaRequest{Name: name})
-	return schemaWithDefaults(response.GetSchema()), err
-}
-
-func schemaWithDefaults(schema *pb.Schema) *pb.Schema {
-	// An older node names no compatibility.
-	if schema != nil && schema.Compatibility == pb.SchemaCompatibility_SCHEMA_COMPATIBILITY_UNSPECIFIED {
-		schema.Compatibility = CompatibilityFull
-	}
-	return schema
+	return response.GetSchema(), err
 }
 
 // Schemas returns all schemas that the caller may see, without their definitions.
@@ -175,9 +166,7 @@ func (c *Client) Schemas(ctx context.Context) ([]*pb.Schema, error) {
 		if err != nil {
 			return nil, err
 		}
-		for _, schema := range page.Schemas {
-			all = append(all, schemaWithDefaults(schema))
-		}
+		all = append(all, page.Schemas...)
 		if request.PageToken = page.NextPageToken; request.PageToken == "" {
 			return all, nil
 		}

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"iter"
 	"slices"
-	"strings"
 	"time"
 
 	pb "example.com/quorate/sdks/go/quoratev1"
@@ -119,8 +118,7 @@ func (s *Store) ListKeys(ctx context.Context, prefix string) iter.Seq2[Entry, er
 }
 
 // ListByRevision is like [Store.List], but the entries come by partition, and in each the oldest revision comes first.
-// It reads the store's whole log, and a key that is put meanwhile may appear again. It fails with [ErrNotYetSupported]
-// if a node of 0.4.0 answers in another order.
+// It reads the store's whole log, and a key that is put meanwhile may appear again.
 func (s *Store) ListByRevision(ctx context.Context, prefix string) iter.Seq2[Entry, error] {
 	return s.list(ctx, prefix, listOptions{byRevision: true})
 }
@@ -144,12 +142,6 @@ func (s *Store) list(ctx context.Context, prefix string, options listOptions) it
 			page, err := service.ListValues(ctx, request)
 			if err != nil {
 				yield(Entry{}, err)
-				return
-			}
-			// A node of 0.4.0 ignores the field. Its order differs exactly when its token names a key, which "~" marks.
-			if options.byRevision && strings.Contains(page.NextPageToken, "~") {
-				const text = "a node runs version 0.4.0, which can't list this store by revision; upgrade the cluster"
-				yield(Entry{}, newError(ErrNotYetSupported, text).with("field", "by_revision"))
 				return
 			}
 			for _, wire := range page.Entries {

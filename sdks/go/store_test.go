@@ -152,23 +152,6 @@ func TestListByRevisionHasTheOldestEntriesFirst(t *testing.T) {
 	f.equal(listed, count)
 }
 
-func TestListByRevisionFailsBeforeAPageInAnotherOrder(t *testing.T) {
-	// Without the field, the node answers as one of 0.4.0 does.
-	f := setUp(t, beforeCalls(func(request any) {
-		if list, ok := request.(*pb.ListValuesRequest); ok {
-			list.ByRevision = false
-		}
-	}))
-	s := f.store(quorate.WithPartitions(1))
-	f.publish(numbered(1200, 1200)...)
-	items := 0
-	for _, err := range s.ListByRevision(f.ctx, "") {
-		f.fails(err, quorate.ErrNotYetSupported)
-		items++
-	}
-	f.equal(items, 1)
-}
-
 func TestListFetchesEveryPage(t *testing.T) {
 	const count = 2500
 	var pages atomic.Int64

@@ -68,7 +68,7 @@ func (s *Stream) Append(ctx context.Context, expected Version, events ...Message
 	ctx, endSpan := s.client.startSend(ctx, s.topic)
 	defer func() { endSpan(err) }()
 	request := &pb.AppendToStreamRequest{
-		Topic: s.topic, Key: s.key, ExpectedVersion: string(expected), RequestId: rand.Text(), RefuseLongDelays: true,
+		Topic: s.topic, Key: s.key, ExpectedVersion: string(expected), RequestId: rand.Text(),
 	}
 	for _, event := range events {
 		event.Attributes = s.client.traced(ctx, event.Attributes)

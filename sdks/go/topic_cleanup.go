@@ -11,8 +11,7 @@ import (
 )
 
 // WithQueue sets whether a topic is a queue. A queue never removes a message that a subscription needs. It has no limit
-// on age, and at the size of [WithRetention] a partition refuses publishers with [ErrQueueFull]. The option fails with
-// [ErrNotYetSupported] until all nodes are upgraded.
+// on age, and at the size of [WithRetention] a partition refuses publishers with [ErrQueueFull].
 func WithQueue(isQueue bool) TopicOption {
 	return TopicOption{"queue", func(t *pb.Topic) { t.Queue = isQueue }}
 }
@@ -33,8 +32,7 @@ const (
 	UnhandledDrop Unhandled = "drop"
 )
 
-// WithUnhandled sets what a queue does with unhandled jobs. Changing that needs the permission topics.erase. The option
-// fails with [ErrNotYetSupported] until all nodes are upgraded.
+// WithUnhandled sets what a queue does with unhandled jobs. Changing that needs the permission topics.erase.
 func WithUnhandled(action Unhandled) TopicOption {
 	return TopicOption{"unhandled", func(t *pb.Topic) { t.Unhandled = string(action) }}
 }
@@ -64,7 +62,7 @@ type Compaction struct {
 }
 
 // WithCompaction keeps only the last message of each ordering key. Offsets never change. A new topic then has no
-// retention limits unless it sets some. The option fails with [ErrNotYetSupported] until all nodes are upgraded.
+// retention limits unless it sets some.
 func WithCompaction(settings Compaction) TopicOption {
 	unlessZero := func(d time.Duration) *durationpb.Duration {
 		if d == 0 {
@@ -131,26 +129,4 @@ func (c *Client) warnOfOtherKind(existing *pb.Topic, options []TopicOption) {
 	warn("compaction", wanted.Compaction != nil && !isCompacted, "it isn't compacted")
 	warn("compaction", wanted.Compaction == nil && isCompacted,
 		"it is compacted, so it keeps only each key's last message")
-}
-
-// warnOfIgnoredOptions logs the settings that a new topic lacks. Without reflection, an older node gets them, and
-// drops them.
-func (c *Client) warnOfIgnoredOptions(wanted, created *pb.Topic) {
-	warn := func(isIgnored bool, option, effect string) {
-		if isIgnored {
-			c.logger.Warn("quorate: the node runs an older version, which ignored an option",
-				"topic", wanted.Name, "option", option, "effect", effect)
-		}
-	}
-	warn(wanted.Queue && !created.GetQueue(), "WithQueue", "retention deletes unacknowledged messages")
-	warn(wanted.AcknowledgedRetention != nil && created.GetAcknowledgedRetention() == nil,
-		"WithAcknowledgedRetention", "acknowledged messages stay as long as all others")
-	// A topic that is no queue doesn't show the default.
-	showsUnhandled := wanted.Unhandled != "" && (wanted.Queue || Unhandled(wanted.Unhandled) != UnhandledReport)
-	warn(showsUnhandled && created.GetUnhandled() == "",
-		"WithUnhandled", "jobs that no subscription takes are removed without a report")
-	warn(wanted.Compaction != nil && created.GetCompaction() == nil,
-		"WithCompaction", "retention deletes the last message of a key too")
-	warn(wanted.LocalRetention != nil && created.GetLocalRetention() == nil,
-		"WithLocalRetention", "all messages stay on the nodes' disks")
 }

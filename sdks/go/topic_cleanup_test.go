@@ -74,8 +74,7 @@ func (f *fixture) compact() {
 }
 
 func TestCleanupOptionsAreSetAndUndone(t *testing.T) {
-	var log logRecorder
-	f := setUp(t, log.option())
+	f := setUp(t)
 	update := func(options ...quorate.TopicOption) *pb.Topic {
 		return must(f.client.UpdateTopic(f.ctx, f.name, options...))
 	}
@@ -98,24 +97,6 @@ func TestCleanupOptionsAreSetAndUndone(t *testing.T) {
 		MaxLag:             got.MaxLag.AsDuration(),
 	}, want)
 	f.equal(update(quorate.WithoutCompaction()).Compaction == nil, true)
-	f.equal(strings.Contains(log.String(), "older version"), false)
-}
-
-func TestOptionsThatAnOlderNodeIgnoresAreLogged(t *testing.T) {
-	var log logRecorder
-	f := setUp(t, log.option(), afterCalls(func(_ context.Context, response any) {
-		if created, ok := response.(*pb.CreateTopicResponse); ok && created.Topic != nil {
-			created.Topic.Queue, created.Topic.AcknowledgedRetention, created.Topic.Compaction = false, nil, nil
-			created.Topic.Unhandled = ""
-		}
-	}))
-	must(f.client.CreateTopic(f.ctx, f.name+"plain", quorate.WithQueue(false), quorate.WithUnhandled("report")))
-	f.equal(strings.Contains(log.String(), "older version"), false)
-	f.topic(quorate.WithQueue(true), quorate.WithAcknowledgedRetention(time.Hour), quorate.WithUnhandled("keep"))
-	f.fails(f.client.EnsureStore(f.ctx, f.name+"store"), quorate.ErrTopicNotKeyed)
-	for _, option := range []string{"WithQueue", "WithAcknowledgedRetention", "WithUnhandled", "WithCompaction"} {
-		f.equal(strings.Count(log.String(), "option="+option), 1)
-	}
 }
 
 func TestAPublisherWaitsForAFullQueue(t *testing.T) {
@@ -196,20 +177,14 @@ func TestStopAtEndExtendsToTheCompactedOffset(t *testing.T) {
 
 func TestTheBusCreatesItsTasksAsAQueue(t *testing.T) {
 	f := setUp(t)
-	older := cluster.Connect(t, aroundCalls(func(request any, invoke func() error) error {
-		if create, ok := request.(*pb.CreateTopicRequest); ok && create.Topic.Queue {
-			return refusal(codes.FailedPrecondition, quorate.ErrNotYetSupported)
-		}
-		return invoke()
-	}))
-	queues := func(client *quorate.Client, name string) (areQueues []bool) {
-		f.ok(must(bus.Open(f.ctx, client, name, "mail")).Close())
+	queues := func(name string) (areQueues []bool) {
+		f.ok(must(bus.Open(f.ctx, f.client, name, "mail")).Close())
 		for _, topic := range []string{".tasks", ".events", ".failed"} {
 			areQueues = append(areQueues, must(f.client.Topic(f.ctx, name+topic)).Queue)
 		}
 		return areQueues
 	}
-	f.equal(queues(f.client, f.name+"new"), []bool{true, false, false})
-	f.equal(queues(older, f.name+"old"), []bool{false, false, false})
-	f.equal(queues(f.client, f.name+"old"), []bool{false, false, false})
+	f.equal(queues(f.name+"new"), []bool{true, false, false})
+	must(f.client.CreateTopic(f.ctx, f.name+"old.tasks"))
+	f.equal(queues(f.name+"old"), []bool{false, false, false})
 }

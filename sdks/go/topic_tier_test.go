@@ -2,7 +2,6 @@ package quorate_test
 
 import (
 	"context"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -26,18 +25,6 @@ func TestLocalRetentionIsSetChangedAndRemoved(t *testing.T) {
 	limits = must(f.client.UpdateTopic(f.ctx, f.name, quorate.WithLocalRetention(0, 1<<30))).LocalRetention
 	f.equal([]any{limits.Age == nil, limits.GetBytes()}, []any{true, uint64(1 << 30)})
 	f.equal(must(f.client.UpdateTopic(f.ctx, f.name, quorate.WithoutLocalRetention())).LocalRetention == nil, true)
-}
-
-func TestLocalRetentionThatAnOlderNodeIgnoresIsLogged(t *testing.T) {
-	var log logRecorder
-	f := setUp(t, log.option(), afterCalls(func(_ context.Context, response any) {
-		if created, ok := response.(*pb.CreateTopicResponse); ok && created.Topic != nil {
-			created.Topic.LocalRetention = nil
-		}
-	}))
-	must(f.client.CreateTopic(f.ctx, f.name+"plain", quorate.WithoutLocalRetention()))
-	f.topic(quorate.WithLocalRetention(time.Hour, 0))
-	f.equal(strings.Count(log.String(), "option=WithLocalRetention"), 1)
 }
 
 func TestMessagesStayReadableInTheTier(t *testing.T) {

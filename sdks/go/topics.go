@@ -76,14 +76,10 @@ func topicWith(name string, options []TopicOption) (*pb.Topic, *fieldmaskpb.Fiel
 
 func (c *Client) topicService() pb.TopicServiceClient { return pb.NewTopicServiceClient(c.Conn()) }
 
-// CreateTopic creates a topic. It fails with [ErrTopicExists] if there is one of this name. It fails with
-// [ErrNotYetSupported] if the node or its cluster is too old for an option.
+// CreateTopic creates a topic. It fails with [ErrTopicExists] if there is one of this name.
 func (c *Client) CreateTopic(ctx context.Context, name string, options ...TopicOption) (*pb.Topic, error) {
 	topic, _ := topicWith(name, options)
 	response, err := c.topicService().CreateTopic(ctx, &pb.CreateTopicRequest{Topic: topic})
-	if err == nil {
-		c.warnOfIgnoredOptions(topic, response.GetTopic())
-	}
 	return response.GetTopic(), err
 }
 
@@ -140,7 +136,7 @@ func (c *Client) DeleteTopic(ctx context.Context, name string) error {
 }
 
 // DeletedTopic names what was deleted with a topic, as far as the caller may see it. It is empty if the call had to be
-// repeated, and from an older node.
+// repeated.
 type DeletedTopic struct {
 	Subscriptions []string
 	Routes        []string

@@ -48,7 +48,7 @@ type Hold struct {
 
 // NewTransaction returns an empty transaction. Nothing is sent before Commit or Hold.
 func (c *Client) NewTransaction() *Transaction {
-	return &Transaction{ID: rand.Text(), client: c, request: &pb.CommitTransactionRequest{RefuseLongDelays: true}}
+	return &Transaction{ID: rand.Text(), client: c, request: &pb.CommitTransactionRequest{}}
 }
 
 // Publish adds a message. Commit reports an invalid one.

@@ -148,14 +148,9 @@ func (b *Bus) ensureTopics(ctx context.Context) error {
 			return err
 		}
 	}
-	// In a queue, retention removes no task before it has run. A cluster with older nodes has no queues.
-	// A failed task can be redriven for seven days.
+	// In a queue, retention removes no task before it has run. A failed task can be redriven for seven days.
 	kept := quorate.WithAcknowledgedRetention(7 * 24 * time.Hour)
-	err := b.client.EnsureTopic(ctx, b.topic(task), partitions, quorate.WithQueue(true), kept)
-	if errors.Is(err, quorate.ErrNotYetSupported) {
-		return b.client.EnsureTopic(ctx, b.topic(task), partitions)
-	}
-	return err
+	return b.client.EnsureTopic(ctx, b.topic(task), partitions, quorate.WithQueue(true), kept)
 }
 
 // kind is the kind of a handler. For an event or task, it is also the attribute that names a message's handler.
@@ -172,8 +167,8 @@ const (
 func (b *Bus) topic(k kind) string { return b.name + "." + string(k) + "s" }
 
 // ensureSubscription creates the subscription of an event or task unless it exists, and returns its name. It
-// asks the broker every time: outside a queue, or with older nodes, a task that is published while its subscription is
-// missing would never be delivered.
+// asks the broker every time: outside a queue, a task that is published while its subscription is missing would never
+// be delivered.
 func (b *Bus) ensureSubscription(
 	ctx context.Context, k kind, name string, own ...quorate.SubscriptionOption,
 ) (string, error) {

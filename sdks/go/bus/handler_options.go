@@ -44,8 +44,7 @@ func Attempts(attempts uint32) HandlerOption {
 }
 
 // Backoff sets the pause between the attempts of an event, a task or a saga's step. It doubles from minimum to maximum.
-// It changes a subscription as [Attempts] does, so it applies to all programs that have this handler. Older nodes
-// ignore it for a step.
+// It changes a subscription as [Attempts] does, so it applies to all programs that have this handler.
 func Backoff(minimum, maximum time.Duration) HandlerOption {
 	return func(s *handlerSettings) { s.backoff, s.pauses = &[2]time.Duration{minimum, maximum}, nil }
 }
@@ -114,11 +113,7 @@ func (b *Bus) applyRetries(ctx context.Context, h *handler, subscription string)
 		return nil
 	}
 	// For a step, the mask names only the retry policy. That makes it apply even if it doesn't change.
-	updated, err := b.client.UpdateSubscription(ctx, subscription, options...)
-	if err == nil && h.step != nil && !updated.GetRetriesSteps() {
-		b.log.Warn("quorate: the cluster ignores a step's retry policy until all nodes are upgraded, "+
-			"and `quorate cluster finish-upgrade` has finished a held upgrade", string(h.kind), h.name)
-	}
+	_, err = b.client.UpdateSubscription(ctx, subscription, options...)
 	return err
 }
 
