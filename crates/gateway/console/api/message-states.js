@@ -29,8 +29,7 @@ export const stateOf = ({ state = "unknown" }) => state.replace("MESSAGE_STATE_"
  * @param {Selection} selection
  * @param {string} start a page token, or empty
  * @param {AbortSignal} signal
- * @returns {Promise<{messages: Json[], token: string, isNewestFirst: boolean}>} `token` is empty at the end. A gateway
- *   may be newer than its nodes, which then ignore `newestFirst`.
+ * @returns {Promise<{messages: Json[], token: string}>} `token` is empty at the end
  */
 export async function listByState({ topic, subscription, state, since, newestFirst }, start, signal) {
   const wanted = {
@@ -42,15 +41,13 @@ export async function listByState({ topic, subscription, state, since, newestFir
   const messages = [];
   let token = start;
   let requests = 0;
-  let isNewestFirst = false;
   do {
     /** @type {Json} */
     const query = { ...wanted, page_size: Math.min(PAGE_SIZE.min * 2 ** requests, PAGE_SIZE.max), page_token: token };
     const page = await request(path`topics/${topic}/messages`, { query });
     for (const [index, it] of page.messages.entries()) messages.push({ ...it, status: page.statuses[index] });
     token = page.next_page_token;
-    isNewestFirst = Boolean(page.newest_first);
     requests += 1;
   } while (token && messages.length < BATCH.messages && requests < BATCH.requests && !signal.aborted);
-  return { messages, token, isNewestFirst };
+  return { messages, token };
 }

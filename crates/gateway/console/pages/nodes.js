@@ -26,11 +26,8 @@ const partitionName = (condition) =>
  */
 const withMetrics = (node, metrics) => ({ ...node, metrics: metrics.get(node.node_id) });
 
-/**
- * A node before 0.4.0 has its version only in its metrics.
- * @param {Json} node
- */
-const versionOf = (node) => node.version || (node.metrics?.series("quorate_build_info")[0]?.labels.version ?? NONE);
+/** @param {Json} node */
+const versionOf = (node) => node.version || NONE;
 
 /** @param {Json} node */
 const uptimeOf = (node) => (node.metrics?.uptimeMs ?? 0) / 1000 || undefined;
@@ -116,8 +113,11 @@ export function NodesPage() {
   if (!status) return html`<${NotPermitted} />`;
   const nodes = status.nodes.map((/** @type {Json} */ it) => withMetrics(it, metrics));
   const selection = select(CONDITION_COLUMNS, status.conditions);
-  const about = [`Cluster ${status.cluster}`, counted(status.partitions, "partition")];
-  if (status.feature_level > 0) about.push(`feature level ${status.feature_level}`);
+  const about = [
+    `Cluster ${status.cluster}`,
+    counted(status.partitions, "partition"),
+    `feature level ${status.feature_level}`,
+  ];
   return html`
     <${Header} title="Nodes" about=${about.join(" · ")} />
     ${status.upgrade_held && html`<${Notice} finding=${heldUpgrade(status)} />`}

@@ -225,13 +225,10 @@ function settingsOf(values) {
 }
 
 /**
- * Whether a subscription without a start gets unhandled jobs. A queue shows `unhandled` from feature level 5 on.
+ * Whether a subscription without a start gets unhandled jobs, as it does in a queue.
  * @param {Record<string, string>} values
  */
-function startsAtUnhandled({ topic }) {
-  const settings = cluster.topics.get(topic.trim())?.settings;
-  return Boolean(settings?.queue && settings.unhandled);
-}
+const startsAtUnhandled = ({ topic }) => Boolean(cluster.topics.get(topic.trim())?.settings?.queue);
 
 /** @type {Field[]} One of them is shown. The empty value sends no start, so the broker chooses it. */
 const START_FIELDS = [

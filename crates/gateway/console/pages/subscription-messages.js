@@ -59,8 +59,8 @@ const COLUMNS = [
  * @param {{selection: import("../api/message-states.js").Selection}} props
  */
 function MessageList({ selection }) {
-  const [{ messages, token, isNewestFirst, isLoading, error }, setList] = useState(
-    /** @type {{messages: Json[], token: string, isNewestFirst?: boolean, isLoading?: boolean, error?: unknown}} */ ({
+  const [{ messages, token, isLoading, error }, setList] = useState(
+    /** @type {{messages: Json[], token: string, isLoading?: boolean, error?: unknown}} */ ({
       messages: [],
       token: "",
       isLoading: true,
@@ -96,10 +96,8 @@ function MessageList({ selection }) {
   };
   const none = state ? `No message is ${state}.` : "There are no messages.";
   const empty = token || error ? "Nothing found so far." : none;
-  const order = isNewestFirst ? "the newest first" : "by partition, the oldest first";
+  const order = selection.newestFirst ? "the newest first" : "by partition, the oldest first";
   return html`
-    ${selection.newestFirst && isNewestFirst === false &&
-      html`<p class="notice warn">The node runs an older version, which lists only the oldest messages first.</p>`}
     <${Table} columns=${[...COLUMNS, { title: "", cell: action, style: "pinned" }]} rows=${messages}
       rowKey=${messageKey} empty=${isLoading ? "Searching…" : empty} />
     <${ErrorBox} error=${error} />

@@ -124,7 +124,7 @@ const STATES = [
 ];
 
 /**
- * A client's worst state in any partition. Leaders of older versions report neither states nor figures.
+ * A client's worst state in any partition.
  * @param {Json} client
  */
 const stateOf = ({ consumers }) =>

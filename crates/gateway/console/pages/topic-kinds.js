@@ -1,12 +1,8 @@
 // The kinds of topics, and the fields that only queues, compacted topics and stores have.
 
 import { exactDuration } from "../format.js";
-import { cluster } from "../state/cluster.js";
 
 /** @typedef {import("../ui/dialog.js").Field} Field */
-
-/** The feature level that a queue's setting `unhandled` needs. */
-const UNHANDLED_LEVEL = 5;
 
 /** @type {[string, string][]} What a queue does with a job that no subscription takes. */
 export const UNHANDLED_CHOICES = [
@@ -30,9 +26,6 @@ export const KIND_FIELD = {
 /** @param {string} kind */
 export const compacts = (kind) => kind === "compacted" || kind === "store";
 
-/** A caller without `cluster.get` doesn't see the feature level. It gets the choice, and the broker checks it. */
-const offersUnhandled = () => (cluster.status?.feature_level ?? UNHANDLED_LEVEL) >= UNHANDLED_LEVEL;
-
 /**
  * @param {Json} settings
  * @returns {Field[]}
@@ -52,7 +45,6 @@ export function queueFields({ acknowledged_retention, unhandled }) {
       value: unhandled || "report",
       options: UNHANDLED_CHOICES,
       hint: "Jobs that no subscription takes. Kept ones count towards the limits. `report` removes them after a day.",
-      when: offersUnhandled,
     },
   ];
 }
@@ -78,8 +70,7 @@ const optional = (text) => text.trim() || undefined;
 export const queueOf = ({ acknowledged, unhandled }) => ({
   queue: true,
   acknowledged_retention: optional(acknowledged),
-  // `report` is the default, and needs no feature level if it is left out.
-  unhandled: offersUnhandled() && unhandled !== "report" ? unhandled : undefined,
+  unhandled,
 });
 
 /** @param {Record<string, string>} values */

@@ -29,9 +29,8 @@ const UNKNOWN_REASONS = new Map([
   ["UNKNOWN_REASON_NOT_RECORDED", "The message has ended, but the subscription has no record of how."],
 ]);
 
-/** A node of 0.4.0 gives no reason. */
-const ANY_REASON =
-  "The subscription doesn't take the message, or it was removed, as by a queue's `--retention-acknowledged`.";
+/** For a reason that was added after this console was built. */
+const ANY_REASON = "The subscription doesn't take the message, or it was removed.";
 
 /**
  * A sentence that says why the state is unknown.
