@@ -57,7 +57,7 @@ class Release:
     def probe(self, host):
         (container,) = self.objects["StatefulSet", "bus"]["spec"]["template"]["spec"]["containers"]
         pre_stop = container["lifecycle"]["preStop"]["exec"]["command"]
-        host.run("curl", "--fail", "-m60", f"127.0.0.1:9090{pre_stop[-1]}")
+        host.run("curl", "--fail", "-m60", pre_stop[-1])
         host.run(*pre_stop)
         for probe in (container[f"{it}Probe"] for it in ["startup", "liveness", "readiness"]):
             self.network.host("kubelet").run("curl", "--fail", "-m60", "{}:{port}{path}".format(host.data.name, **probe["httpGet"]))
@@ -111,16 +111,14 @@ def test_scaling_restarts_no_broker():
 
 
 @pytest.mark.parametrize("hold", ["true", "false", "null"])
-@pytest.mark.parametrize("known", ["heal_after_ms", "hold_upgrade"], ids=["older image", "this image"])
-def test_an_upgrade_is_held_only_by_an_image_that_knows_the_setting(tmp_path, hold, known):
+def test_hold_upgrade_reaches_the_broker(tmp_path, hold):
     objects, program = render(f"holdUpgrade={hold}"), tmp_path / "quorate"
-    program.write_text(f'#!/bin/sh\nif [ "$2" = template ]; then echo "# {known} ="; else echo "$@"; env; fi\n')
+    program.write_text('#!/bin/sh\necho "$@"\n')
     program.chmod(0o755)
     (container,) = objects["StatefulSet", "bus"]["spec"]["template"]["spec"]["containers"]
     variables = [f"{it['name']}={it.get('value', 'bus-1')}" for it in container["env"]]
     started = run("env", "-i", f"PATH={tmp_path}:/usr/bin:/bin", *variables, "sh", "-c", objects["ConfigMap", "bus"]["data"]["start.sh"])
-    assert ("--set cluster.hold_upgrade=true" in started) == (hold == "true" and known == "hold_upgrade")
-    assert "QUORATE_CLUSTER_HOLD_UPGRADE" not in started
+    assert ("--set cluster.hold_upgrade=true" in started) == (hold == "true")
 
 
 def test_the_hold_has_one_source():

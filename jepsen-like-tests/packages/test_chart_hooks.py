@@ -173,17 +173,15 @@ def test_the_check_refuses_a_broker_that_returns_with_its_replicas_during_the_wa
     assert f"{address}, which still holds replicas: 2" in done.stderr
 
 
-@pytest.mark.parametrize("knows_reserve", [True, False], ids=["this image", "older image"])
-def test_a_pod_reserves_its_turn_and_an_older_image_still_waits(knows_reserve: bool) -> None:
+def test_a_pod_reserves_its_turn_before_it_stops() -> None:
     (container,) = render_upgrade(3, "replicas=3")["StatefulSet", "bus"]["spec"]["template"]["spec"]["containers"]
     asked = []
 
     def answer(path: str) -> tuple[int, str]:
         asked.append(path)
-        return (400 if "reserve" in path and not knows_reserve else 200), ""
+        return 200, ""
 
     with serve(answer) as address:
         run(*(it.replace("127.0.0.1:9090", address) for it in container["lifecycle"]["preStop"]["exec"]["command"]))
 
-    assert asked[0] == "/readyz/replicas?wait=10m&reserve=5m"
-    assert asked[1:] == ([] if knows_reserve else ["/readyz/replicas?wait=10m"])
+    assert asked == ["/readyz/replicas?wait=10m&reserve=5m"]

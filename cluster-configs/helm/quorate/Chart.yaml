@@ -1,5 +1,5 @@
 apiVersion: v2
 name: quorate
 description: A message broker replicated with Raft
-version: 0.5.0
+version: 0.6.0
 kubeVersion: ">= 1.31.0-0"

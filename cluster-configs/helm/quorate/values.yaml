@@ -1,4 +1,4 @@
-# Required: the image built from cluster-configs/docker/Dockerfile, such as registry.example/quorate:0.5.0.
+# Required: the image built from cluster-configs/docker/Dockerfile, such as registry.example/quorate:0.6.0.
 image: ""
 imagePullSecrets: []
 # true keeps the cluster at its feature level after a change of `image`, so that you can go back, until

@@ -12,10 +12,8 @@ if [ -n "${ZONE_FILE:-}" ]; then
     zone=$(cat "$ZONE_FILE")
     set -- "$@" --set "node.zone=$zone"
 fi
-# An image before 0.4.0 refuses this setting, and must start when the upgrade is taken back.
 if [ -n "${HOLD_UPGRADE:-}" ]; then
-    known=$(quorate server template)
-    case $known in *hold_upgrade*) set -- "$@" --set cluster.hold_upgrade=true ;; esac
+    set -- "$@" --set cluster.hold_upgrade=true
 fi
 if [ "$number" -le "$FOUNDERS" ]; then
     exec quorate server "$@" --set "node.id=$number" --set "cluster.voters=$VOTERS"

@@ -156,15 +156,14 @@ spec:
           readinessProbe: { httpGet: { path: /readyz, port: 9090 }, timeoutSeconds: 5, periodSeconds: 5 }
           lifecycle:
             # Waits until the cluster can spare a node, and no other pod has the turn to stop.
-            # The script is inline, because a rollback changes the ConfigMap before it stops the pods.
             preStop:
               exec:
                 command:
-                  - sh
-                  - -c
-                  - {{ .Files.Get "files/pre-stop.sh" | quote }}
-                  - pre-stop
-                  - "/readyz/replicas?wait={{ .Values.stopWaitMinutes }}m&reserve=5m"
+                  - curl
+                  - --silent
+                  - --noproxy
+                  - "*"
+                  - "http://127.0.0.1:9090/readyz/replicas?wait={{ .Values.stopWaitMinutes }}m&reserve=5m"
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: config, mountPath: /config }
