@@ -8,6 +8,8 @@
 mod codec;
 #[doc(hidden)]
 pub mod frames;
+#[doc(hidden)]
+pub mod time;
 mod unary;
 mod watch;
 
