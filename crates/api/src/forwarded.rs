@@ -62,7 +62,6 @@ forward! {
         set_quota "SetQuota" (SetQuotaRequest) -> SetQuotaResponse;
         create_invitation "CreateInvitation" (CreateInvitationRequest) -> CreateInvitationResponse;
         rotate_authority "RotateAuthority" (RotateAuthorityRequest) -> RotateAuthorityResponse;
-        restrict_push_secrets "RestrictPushSecrets" (RestrictPushSecretsRequest) -> RestrictPushSecretsResponse;
         who_am_i "WhoAmI" (WhoAmIRequest) -> WhoAmIResponse;
         test_permission "TestPermission" (TestPermissionRequest) -> TestPermissionResponse;
         list_refusals "ListRefusals" (ListRefusalsRequest) -> ListRefusalsResponse;

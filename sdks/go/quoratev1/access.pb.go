@@ -1292,78 +1292,6 @@ func (x *RotateAuthorityResponse) GetAuthority() string {
 	return ""
 }
 
-type RestrictPushSecretsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RestrictPushSecretsRequest) Reset() {
-	*x = RestrictPushSecretsRequest{}
-	mi := &file_quorate_v1_access_proto_msgTypes[23]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RestrictPushSecretsRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RestrictPushSecretsRequest) ProtoMessage() {}
-
-func (x *RestrictPushSecretsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[23]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RestrictPushSecretsRequest.ProtoReflect.Descriptor instead.
-func (*RestrictPushSecretsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{23}
-}
-
-type RestrictPushSecretsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RestrictPushSecretsResponse) Reset() {
-	*x = RestrictPushSecretsResponse{}
-	mi := &file_quorate_v1_access_proto_msgTypes[24]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RestrictPushSecretsResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RestrictPushSecretsResponse) ProtoMessage() {}
-
-func (x *RestrictPushSecretsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[24]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RestrictPushSecretsResponse.ProtoReflect.Descriptor instead.
-func (*RestrictPushSecretsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{24}
-}
-
 type WhoAmIRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1372,7 +1300,7 @@ type WhoAmIRequest struct {
 
 func (x *WhoAmIRequest) Reset() {
 	*x = WhoAmIRequest{}
-	mi := &file_quorate_v1_access_proto_msgTypes[25]
+	mi := &file_quorate_v1_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1384,7 +1312,7 @@ func (x *WhoAmIRequest) String() string {
 func (*WhoAmIRequest) ProtoMessage() {}
 
 func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[25]
+	mi := &file_quorate_v1_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1397,7 +1325,7 @@ func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIRequest.ProtoReflect.Descriptor instead.
 func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{25}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{23}
 }
 
 type WhoAmIResponse struct {
@@ -1412,7 +1340,7 @@ type WhoAmIResponse struct {
 
 func (x *WhoAmIResponse) Reset() {
 	*x = WhoAmIResponse{}
-	mi := &file_quorate_v1_access_proto_msgTypes[26]
+	mi := &file_quorate_v1_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1424,7 +1352,7 @@ func (x *WhoAmIResponse) String() string {
 func (*WhoAmIResponse) ProtoMessage() {}
 
 func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[26]
+	mi := &file_quorate_v1_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1437,7 +1365,7 @@ func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIResponse.ProtoReflect.Descriptor instead.
 func (*WhoAmIResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{26}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *WhoAmIResponse) GetCaller() string {
@@ -1475,7 +1403,7 @@ type TestPermissionRequest struct {
 
 func (x *TestPermissionRequest) Reset() {
 	*x = TestPermissionRequest{}
-	mi := &file_quorate_v1_access_proto_msgTypes[27]
+	mi := &file_quorate_v1_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1487,7 +1415,7 @@ func (x *TestPermissionRequest) String() string {
 func (*TestPermissionRequest) ProtoMessage() {}
 
 func (x *TestPermissionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[27]
+	mi := &file_quorate_v1_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1500,7 +1428,7 @@ func (x *TestPermissionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TestPermissionRequest.ProtoReflect.Descriptor instead.
 func (*TestPermissionRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{27}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *TestPermissionRequest) GetCaller() string {
@@ -1534,7 +1462,7 @@ type TestPermissionResponse struct {
 
 func (x *TestPermissionResponse) Reset() {
 	*x = TestPermissionResponse{}
-	mi := &file_quorate_v1_access_proto_msgTypes[28]
+	mi := &file_quorate_v1_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1546,7 +1474,7 @@ func (x *TestPermissionResponse) String() string {
 func (*TestPermissionResponse) ProtoMessage() {}
 
 func (x *TestPermissionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[28]
+	mi := &file_quorate_v1_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1559,7 +1487,7 @@ func (x *TestPermissionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TestPermissionResponse.ProtoReflect.Descriptor instead.
 func (*TestPermissionResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{28}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TestPermissionResponse) GetAllowedBy() *Grant {
@@ -1577,7 +1505,7 @@ type ListRefusalsRequest struct {
 
 func (x *ListRefusalsRequest) Reset() {
 	*x = ListRefusalsRequest{}
-	mi := &file_quorate_v1_access_proto_msgTypes[29]
+	mi := &file_quorate_v1_access_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1589,7 +1517,7 @@ func (x *ListRefusalsRequest) String() string {
 func (*ListRefusalsRequest) ProtoMessage() {}
 
 func (x *ListRefusalsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[29]
+	mi := &file_quorate_v1_access_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1602,7 +1530,7 @@ func (x *ListRefusalsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRefusalsRequest.ProtoReflect.Descriptor instead.
 func (*ListRefusalsRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{29}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{27}
 }
 
 type ListRefusalsResponse struct {
@@ -1617,7 +1545,7 @@ type ListRefusalsResponse struct {
 
 func (x *ListRefusalsResponse) Reset() {
 	*x = ListRefusalsResponse{}
-	mi := &file_quorate_v1_access_proto_msgTypes[30]
+	mi := &file_quorate_v1_access_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1629,7 +1557,7 @@ func (x *ListRefusalsResponse) String() string {
 func (*ListRefusalsResponse) ProtoMessage() {}
 
 func (x *ListRefusalsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[30]
+	mi := &file_quorate_v1_access_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1642,7 +1570,7 @@ func (x *ListRefusalsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRefusalsResponse.ProtoReflect.Descriptor instead.
 func (*ListRefusalsResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{30}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListRefusalsResponse) GetRefusals() []*Refusal {
@@ -1677,7 +1605,7 @@ type Refusal struct {
 
 func (x *Refusal) Reset() {
 	*x = Refusal{}
-	mi := &file_quorate_v1_access_proto_msgTypes[31]
+	mi := &file_quorate_v1_access_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1689,7 +1617,7 @@ func (x *Refusal) String() string {
 func (*Refusal) ProtoMessage() {}
 
 func (x *Refusal) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_access_proto_msgTypes[31]
+	mi := &file_quorate_v1_access_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1702,7 +1630,7 @@ func (x *Refusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Refusal.ProtoReflect.Descriptor instead.
 func (*Refusal) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_access_proto_rawDescGZIP(), []int{31}
+	return file_quorate_v1_access_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Refusal) GetCaller() string {
@@ -1837,9 +1765,7 @@ const file_quorate_v1_access_proto_rawDesc = "" +
 	"\x16RotateAuthorityRequest\x12\x16\n" +
 	"\x06finish\x18\x01 \x01(\bR\x06finish\"7\n" +
 	"\x17RotateAuthorityResponse\x12\x1c\n" +
-	"\tauthority\x18\x01 \x01(\tR\tauthority\"\x1c\n" +
-	"\x1aRestrictPushSecretsRequest\"\x1d\n" +
-	"\x1bRestrictPushSecretsResponse\"\x0f\n" +
+	"\tauthority\x18\x01 \x01(\tR\tauthority\"\x0f\n" +
 	"\rWhoAmIRequest\"\x7f\n" +
 	"\x0eWhoAmIResponse\x12\x16\n" +
 	"\x06caller\x18\x01 \x01(\tR\x06caller\x12*\n" +
@@ -1872,7 +1798,7 @@ const file_quorate_v1_access_proto_rawDesc = "" +
 	"\x17ACCESS_MODE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10ACCESS_MODE_OPEN\x10\x01\x12\x18\n" +
 	"\x14ACCESS_MODE_OBSERVED\x10\x02\x12\x16\n" +
-	"\x12ACCESS_MODE_CLOSED\x10\x032\xb9\f\n" +
+	"\x12ACCESS_MODE_CLOSED\x10\x032\xa5\v\n" +
 	"\rAccessService\x12\\\n" +
 	"\tGetAccess\x12\x1c.quorate.v1.GetAccessRequest\x1a\x1d.quorate.v1.GetAccessResponse\"\x12\x82\xd3\xe4\x93\x02\f\x12\n" +
 	"/v1/access\x12s\n" +
@@ -1885,8 +1811,7 @@ const file_quorate_v1_access_proto_rawDesc = "" +
 	"RevokeRole\x12\x1d.quorate.v1.RevokeRoleRequest\x1a\x1e.quorate.v1.RevokeRoleResponse\"\x19\x82\xd3\xe4\x93\x02\x13*\x11/v1/access/grants\x12g\n" +
 	"\bSetQuota\x12\x1b.quorate.v1.SetQuotaRequest\x1a\x1c.quorate.v1.SetQuotaResponse\" \x82\xd3\xe4\x93\x02\x1a:\x05quota\"\x11/v1/access/quotas\x12\x80\x01\n" +
 	"\x10CreateInvitation\x12#.quorate.v1.CreateInvitationRequest\x1a$.quorate.v1.CreateInvitationResponse\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\"\x16/v1/access/invitations\x12\x81\x01\n" +
-	"\x0fRotateAuthority\x12\".quorate.v1.RotateAuthorityRequest\x1a#.quorate.v1.RotateAuthorityResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/v1/access:rotateAuthority\x12\x91\x01\n" +
-	"\x13RestrictPushSecrets\x12&.quorate.v1.RestrictPushSecretsRequest\x1a'.quorate.v1.RestrictPushSecretsResponse\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/v1/access:restrictPushSecrets\x12Z\n" +
+	"\x0fRotateAuthority\x12\".quorate.v1.RotateAuthorityRequest\x1a#.quorate.v1.RotateAuthorityResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/v1/access:rotateAuthority\x12Z\n" +
 	"\x06WhoAmI\x12\x19.quorate.v1.WhoAmIRequest\x1a\x1a.quorate.v1.WhoAmIResponse\"\x19\x82\xd3\xe4\x93\x02\x13\x12\x11/v1/access/caller\x12p\n" +
 	"\x0eTestPermission\x12!.quorate.v1.TestPermissionRequest\x1a\".quorate.v1.TestPermissionResponse\"\x17\x82\xd3\xe4\x93\x02\x11\x12\x0f/v1/access:test\x12n\n" +
 	"\fListRefusals\x12\x1f.quorate.v1.ListRefusalsRequest\x1a .quorate.v1.ListRefusalsResponse\"\x1b\x82\xd3\xe4\x93\x02\x15\x12\x13/v1/access/refusalsBK\n" +
@@ -1905,41 +1830,39 @@ func file_quorate_v1_access_proto_rawDescGZIP() []byte {
 }
 
 var file_quorate_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_quorate_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_quorate_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_quorate_v1_access_proto_goTypes = []any{
-	(AccessMode)(0),                     // 0: quorate.v1.AccessMode
-	(*Grant)(nil),                       // 1: quorate.v1.Grant
-	(*Key)(nil),                         // 2: quorate.v1.Key
-	(*GetAccessRequest)(nil),            // 3: quorate.v1.GetAccessRequest
-	(*GetAccessResponse)(nil),           // 4: quorate.v1.GetAccessResponse
-	(*Quota)(nil),                       // 5: quorate.v1.Quota
-	(*SetQuotaRequest)(nil),             // 6: quorate.v1.SetQuotaRequest
-	(*SetQuotaResponse)(nil),            // 7: quorate.v1.SetQuotaResponse
-	(*SetAccessModeRequest)(nil),        // 8: quorate.v1.SetAccessModeRequest
-	(*SetAccessModeResponse)(nil),       // 9: quorate.v1.SetAccessModeResponse
-	(*CreateKeyRequest)(nil),            // 10: quorate.v1.CreateKeyRequest
-	(*CreateKeyResponse)(nil),           // 11: quorate.v1.CreateKeyResponse
-	(*SetPasswordRequest)(nil),          // 12: quorate.v1.SetPasswordRequest
-	(*SetPasswordResponse)(nil),         // 13: quorate.v1.SetPasswordResponse
-	(*RevokeKeyRequest)(nil),            // 14: quorate.v1.RevokeKeyRequest
-	(*RevokeKeyResponse)(nil),           // 15: quorate.v1.RevokeKeyResponse
-	(*GrantRoleRequest)(nil),            // 16: quorate.v1.GrantRoleRequest
-	(*GrantRoleResponse)(nil),           // 17: quorate.v1.GrantRoleResponse
-	(*RevokeRoleRequest)(nil),           // 18: quorate.v1.RevokeRoleRequest
-	(*RevokeRoleResponse)(nil),          // 19: quorate.v1.RevokeRoleResponse
-	(*CreateInvitationRequest)(nil),     // 20: quorate.v1.CreateInvitationRequest
-	(*CreateInvitationResponse)(nil),    // 21: quorate.v1.CreateInvitationResponse
-	(*RotateAuthorityRequest)(nil),      // 22: quorate.v1.RotateAuthorityRequest
-	(*RotateAuthorityResponse)(nil),     // 23: quorate.v1.RotateAuthorityResponse
-	(*RestrictPushSecretsRequest)(nil),  // 24: quorate.v1.RestrictPushSecretsRequest
-	(*RestrictPushSecretsResponse)(nil), // 25: quorate.v1.RestrictPushSecretsResponse
-	(*WhoAmIRequest)(nil),               // 26: quorate.v1.WhoAmIRequest
-	(*WhoAmIResponse)(nil),              // 27: quorate.v1.WhoAmIResponse
-	(*TestPermissionRequest)(nil),       // 28: quorate.v1.TestPermissionRequest
-	(*TestPermissionResponse)(nil),      // 29: quorate.v1.TestPermissionResponse
-	(*ListRefusalsRequest)(nil),         // 30: quorate.v1.ListRefusalsRequest
-	(*ListRefusalsResponse)(nil),        // 31: quorate.v1.ListRefusalsResponse
-	(*Refusal)(nil),                     // 32: quorate.v1.Refusal
+	(AccessMode)(0),                  // 0: quorate.v1.AccessMode
+	(*Grant)(nil),                    // 1: quorate.v1.Grant
+	(*Key)(nil),                      // 2: quorate.v1.Key
+	(*GetAccessRequest)(nil),         // 3: quorate.v1.GetAccessRequest
+	(*GetAccessResponse)(nil),        // 4: quorate.v1.GetAccessResponse
+	(*Quota)(nil),                    // 5: quorate.v1.Quota
+	(*SetQuotaRequest)(nil),          // 6: quorate.v1.SetQuotaRequest
+	(*SetQuotaResponse)(nil),         // 7: quorate.v1.SetQuotaResponse
+	(*SetAccessModeRequest)(nil),     // 8: quorate.v1.SetAccessModeRequest
+	(*SetAccessModeResponse)(nil),    // 9: quorate.v1.SetAccessModeResponse
+	(*CreateKeyRequest)(nil),         // 10: quorate.v1.CreateKeyRequest
+	(*CreateKeyResponse)(nil),        // 11: quorate.v1.CreateKeyResponse
+	(*SetPasswordRequest)(nil),       // 12: quorate.v1.SetPasswordRequest
+	(*SetPasswordResponse)(nil),      // 13: quorate.v1.SetPasswordResponse
+	(*RevokeKeyRequest)(nil),         // 14: quorate.v1.RevokeKeyRequest
+	(*RevokeKeyResponse)(nil),        // 15: quorate.v1.RevokeKeyResponse
+	(*GrantRoleRequest)(nil),         // 16: quorate.v1.GrantRoleRequest
+	(*GrantRoleResponse)(nil),        // 17: quorate.v1.GrantRoleResponse
+	(*RevokeRoleRequest)(nil),        // 18: quorate.v1.RevokeRoleRequest
+	(*RevokeRoleResponse)(nil),       // 19: quorate.v1.RevokeRoleResponse
+	(*CreateInvitationRequest)(nil),  // 20: quorate.v1.CreateInvitationRequest
+	(*CreateInvitationResponse)(nil), // 21: quorate.v1.CreateInvitationResponse
+	(*RotateAuthorityRequest)(nil),   // 22: quorate.v1.RotateAuthorityRequest
+	(*RotateAuthorityResponse)(nil),  // 23: quorate.v1.RotateAuthorityResponse
+	(*WhoAmIRequest)(nil),            // 24: quorate.v1.WhoAmIRequest
+	(*WhoAmIResponse)(nil),           // 25: quorate.v1.WhoAmIResponse
+	(*TestPermissionRequest)(nil),    // 26: quorate.v1.TestPermissionRequest
+	(*TestPermissionResponse)(nil),   // 27: quorate.v1.TestPermissionResponse
+	(*ListRefusalsRequest)(nil),      // 28: quorate.v1.ListRefusalsRequest
+	(*ListRefusalsResponse)(nil),     // 29: quorate.v1.ListRefusalsResponse
+	(*Refusal)(nil),                  // 30: quorate.v1.Refusal
 }
 var file_quorate_v1_access_proto_depIdxs = []int32{
 	0,  // 0: quorate.v1.GetAccessResponse.mode:type_name -> quorate.v1.AccessMode
@@ -1955,7 +1878,7 @@ var file_quorate_v1_access_proto_depIdxs = []int32{
 	0,  // 10: quorate.v1.WhoAmIResponse.mode:type_name -> quorate.v1.AccessMode
 	1,  // 11: quorate.v1.WhoAmIResponse.grants:type_name -> quorate.v1.Grant
 	1,  // 12: quorate.v1.TestPermissionResponse.allowed_by:type_name -> quorate.v1.Grant
-	32, // 13: quorate.v1.ListRefusalsResponse.refusals:type_name -> quorate.v1.Refusal
+	30, // 13: quorate.v1.ListRefusalsResponse.refusals:type_name -> quorate.v1.Refusal
 	3,  // 14: quorate.v1.AccessService.GetAccess:input_type -> quorate.v1.GetAccessRequest
 	8,  // 15: quorate.v1.AccessService.SetAccessMode:input_type -> quorate.v1.SetAccessModeRequest
 	10, // 16: quorate.v1.AccessService.CreateKey:input_type -> quorate.v1.CreateKeyRequest
@@ -1966,26 +1889,24 @@ var file_quorate_v1_access_proto_depIdxs = []int32{
 	6,  // 21: quorate.v1.AccessService.SetQuota:input_type -> quorate.v1.SetQuotaRequest
 	20, // 22: quorate.v1.AccessService.CreateInvitation:input_type -> quorate.v1.CreateInvitationRequest
 	22, // 23: quorate.v1.AccessService.RotateAuthority:input_type -> quorate.v1.RotateAuthorityRequest
-	24, // 24: quorate.v1.AccessService.RestrictPushSecrets:input_type -> quorate.v1.RestrictPushSecretsRequest
-	26, // 25: quorate.v1.AccessService.WhoAmI:input_type -> quorate.v1.WhoAmIRequest
-	28, // 26: quorate.v1.AccessService.TestPermission:input_type -> quorate.v1.TestPermissionRequest
-	30, // 27: quorate.v1.AccessService.ListRefusals:input_type -> quorate.v1.ListRefusalsRequest
-	4,  // 28: quorate.v1.AccessService.GetAccess:output_type -> quorate.v1.GetAccessResponse
-	9,  // 29: quorate.v1.AccessService.SetAccessMode:output_type -> quorate.v1.SetAccessModeResponse
-	11, // 30: quorate.v1.AccessService.CreateKey:output_type -> quorate.v1.CreateKeyResponse
-	13, // 31: quorate.v1.AccessService.SetPassword:output_type -> quorate.v1.SetPasswordResponse
-	15, // 32: quorate.v1.AccessService.RevokeKey:output_type -> quorate.v1.RevokeKeyResponse
-	17, // 33: quorate.v1.AccessService.GrantRole:output_type -> quorate.v1.GrantRoleResponse
-	19, // 34: quorate.v1.AccessService.RevokeRole:output_type -> quorate.v1.RevokeRoleResponse
-	7,  // 35: quorate.v1.AccessService.SetQuota:output_type -> quorate.v1.SetQuotaResponse
-	21, // 36: quorate.v1.AccessService.CreateInvitation:output_type -> quorate.v1.CreateInvitationResponse
-	23, // 37: quorate.v1.AccessService.RotateAuthority:output_type -> quorate.v1.RotateAuthorityResponse
-	25, // 38: quorate.v1.AccessService.RestrictPushSecrets:output_type -> quorate.v1.RestrictPushSecretsResponse
-	27, // 39: quorate.v1.AccessService.WhoAmI:output_type -> quorate.v1.WhoAmIResponse
-	29, // 40: quorate.v1.AccessService.TestPermission:output_type -> quorate.v1.TestPermissionResponse
-	31, // 41: quorate.v1.AccessService.ListRefusals:output_type -> quorate.v1.ListRefusalsResponse
-	28, // [28:42] is the sub-list for method output_type
-	14, // [14:28] is the sub-list for method input_type
+	24, // 24: quorate.v1.AccessService.WhoAmI:input_type -> quorate.v1.WhoAmIRequest
+	26, // 25: quorate.v1.AccessService.TestPermission:input_type -> quorate.v1.TestPermissionRequest
+	28, // 26: quorate.v1.AccessService.ListRefusals:input_type -> quorate.v1.ListRefusalsRequest
+	4,  // 27: quorate.v1.AccessService.GetAccess:output_type -> quorate.v1.GetAccessResponse
+	9,  // 28: quorate.v1.AccessService.SetAccessMode:output_type -> quorate.v1.SetAccessModeResponse
+	11, // 29: quorate.v1.AccessService.CreateKey:output_type -> quorate.v1.CreateKeyResponse
+	13, // 30: quorate.v1.AccessService.SetPassword:output_type -> quorate.v1.SetPasswordResponse
+	15, // 31: quorate.v1.AccessService.RevokeKey:output_type -> quorate.v1.RevokeKeyResponse
+	17, // 32: quorate.v1.AccessService.GrantRole:output_type -> quorate.v1.GrantRoleResponse
+	19, // 33: quorate.v1.AccessService.RevokeRole:output_type -> quorate.v1.RevokeRoleResponse
+	7,  // 34: quorate.v1.AccessService.SetQuota:output_type -> quorate.v1.SetQuotaResponse
+	21, // 35: quorate.v1.AccessService.CreateInvitation:output_type -> quorate.v1.CreateInvitationResponse
+	23, // 36: quorate.v1.AccessService.RotateAuthority:output_type -> quorate.v1.RotateAuthorityResponse
+	25, // 37: quorate.v1.AccessService.WhoAmI:output_type -> quorate.v1.WhoAmIResponse
+	27, // 38: quorate.v1.AccessService.TestPermission:output_type -> quorate.v1.TestPermissionResponse
+	29, // 39: quorate.v1.AccessService.ListRefusals:output_type -> quorate.v1.ListRefusalsResponse
+	27, // [27:40] is the sub-list for method output_type
+	14, // [14:27] is the sub-list for method input_type
 	14, // [14:14] is the sub-list for extension type_name
 	14, // [14:14] is the sub-list for extension extendee
 	0,  // [0:14] is the sub-list for field type_name
@@ -2003,7 +1924,7 @@ func file_quorate_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_access_proto_rawDesc), len(file_quorate_v1_access_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   32,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

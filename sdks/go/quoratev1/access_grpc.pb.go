@@ -19,20 +19,19 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	AccessService_GetAccess_FullMethodName           = "/quorate.v1.AccessService/GetAccess"
-	AccessService_SetAccessMode_FullMethodName       = "/quorate.v1.AccessService/SetAccessMode"
-	AccessService_CreateKey_FullMethodName           = "/quorate.v1.AccessService/CreateKey"
-	AccessService_SetPassword_FullMethodName         = "/quorate.v1.AccessService/SetPassword"
-	AccessService_RevokeKey_FullMethodName           = "/quorate.v1.AccessService/RevokeKey"
-	AccessService_GrantRole_FullMethodName           = "/quorate.v1.AccessService/GrantRole"
-	AccessService_RevokeRole_FullMethodName          = "/quorate.v1.AccessService/RevokeRole"
-	AccessService_SetQuota_FullMethodName            = "/quorate.v1.AccessService/SetQuota"
-	AccessService_CreateInvitation_FullMethodName    = "/quorate.v1.AccessService/CreateInvitation"
-	AccessService_RotateAuthority_FullMethodName     = "/quorate.v1.AccessService/RotateAuthority"
-	AccessService_RestrictPushSecrets_FullMethodName = "/quorate.v1.AccessService/RestrictPushSecrets"
-	AccessService_WhoAmI_FullMethodName              = "/quorate.v1.AccessService/WhoAmI"
-	AccessService_TestPermission_FullMethodName      = "/quorate.v1.AccessService/TestPermission"
-	AccessService_ListRefusals_FullMethodName        = "/quorate.v1.AccessService/ListRefusals"
+	AccessService_GetAccess_FullMethodName        = "/quorate.v1.AccessService/GetAccess"
+	AccessService_SetAccessMode_FullMethodName    = "/quorate.v1.AccessService/SetAccessMode"
+	AccessService_CreateKey_FullMethodName        = "/quorate.v1.AccessService/CreateKey"
+	AccessService_SetPassword_FullMethodName      = "/quorate.v1.AccessService/SetPassword"
+	AccessService_RevokeKey_FullMethodName        = "/quorate.v1.AccessService/RevokeKey"
+	AccessService_GrantRole_FullMethodName        = "/quorate.v1.AccessService/GrantRole"
+	AccessService_RevokeRole_FullMethodName       = "/quorate.v1.AccessService/RevokeRole"
+	AccessService_SetQuota_FullMethodName         = "/quorate.v1.AccessService/SetQuota"
+	AccessService_CreateInvitation_FullMethodName = "/quorate.v1.AccessService/CreateInvitation"
+	AccessService_RotateAuthority_FullMethodName  = "/quorate.v1.AccessService/RotateAuthority"
+	AccessService_WhoAmI_FullMethodName           = "/quorate.v1.AccessService/WhoAmI"
+	AccessService_TestPermission_FullMethodName   = "/quorate.v1.AccessService/TestPermission"
+	AccessService_ListRefusals_FullMethodName     = "/quorate.v1.AccessService/ListRefusals"
 )
 
 // AccessServiceClient is the client API for AccessService service.
@@ -54,7 +53,7 @@ type AccessServiceClient interface {
 	// secret.
 	CreateKey(ctx context.Context, in *CreateKeyRequest, opts ...grpc.CallOption) (*CreateKeyResponse, error)
 	// Gives a key a user name and password for Kafka's SCRAM, or replaces them. The password counts as one of the key's
-	// secrets, and RevokeKey removes it. Needs feature level 4.
+	// secrets, and RevokeKey removes it.
 	SetPassword(ctx context.Context, in *SetPasswordRequest, opts ...grpc.CallOption) (*SetPasswordResponse, error)
 	// Revokes secrets of an API key. Streams that were opened with them end within seconds.
 	RevokeKey(ctx context.Context, in *RevokeKeyRequest, opts ...grpc.CallOption) (*RevokeKeyResponse, error)
@@ -71,9 +70,6 @@ type AccessServiceClient interface {
 	// it is used. The first call announces the new authority; the second makes it sign the certificates of all nodes.
 	// AUTHORITY_NOT_READY: some nodes don't know the new authority yet.
 	RotateAuthority(ctx context.Context, in *RotateAuthorityRequest, opts ...grpc.CallOption) (*RotateAuthorityResponse, error)
-	// Makes exports hide push secrets from callers who may not update their subscriptions. Only a cluster that has
-	// skipped feature level 4 shows them. This can't be undone. Needs feature level 5.
-	RestrictPushSecrets(ctx context.Context, in *RestrictPushSecretsRequest, opts ...grpc.CallOption) (*RestrictPushSecretsResponse, error)
 	// Returns the caller's identity and grants.
 	WhoAmI(ctx context.Context, in *WhoAmIRequest, opts ...grpc.CallOption) (*WhoAmIResponse, error)
 	// Checks whether a caller has a permission, and returns the grant that gives it.
@@ -191,16 +187,6 @@ func (c *accessServiceClient) RotateAuthority(ctx context.Context, in *RotateAut
 	return out, nil
 }
 
-func (c *accessServiceClient) RestrictPushSecrets(ctx context.Context, in *RestrictPushSecretsRequest, opts ...grpc.CallOption) (*RestrictPushSecretsResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RestrictPushSecretsResponse)
-	err := c.cc.Invoke(ctx, AccessService_RestrictPushSecrets_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *accessServiceClient) WhoAmI(ctx context.Context, in *WhoAmIRequest, opts ...grpc.CallOption) (*WhoAmIResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(WhoAmIResponse)
@@ -250,7 +236,7 @@ type AccessServiceServer interface {
 	// secret.
 	CreateKey(context.Context, *CreateKeyRequest) (*CreateKeyResponse, error)
 	// Gives a key a user name and password for Kafka's SCRAM, or replaces them. The password counts as one of the key's
-	// secrets, and RevokeKey removes it. Needs feature level 4.
+	// secrets, and RevokeKey removes it.
 	SetPassword(context.Context, *SetPasswordRequest) (*SetPasswordResponse, error)
 	// Revokes secrets of an API key. Streams that were opened with them end within seconds.
 	RevokeKey(context.Context, *RevokeKeyRequest) (*RevokeKeyResponse, error)
@@ -267,9 +253,6 @@ type AccessServiceServer interface {
 	// it is used. The first call announces the new authority; the second makes it sign the certificates of all nodes.
 	// AUTHORITY_NOT_READY: some nodes don't know the new authority yet.
 	RotateAuthority(context.Context, *RotateAuthorityRequest) (*RotateAuthorityResponse, error)
-	// Makes exports hide push secrets from callers who may not update their subscriptions. Only a cluster that has
-	// skipped feature level 4 shows them. This can't be undone. Needs feature level 5.
-	RestrictPushSecrets(context.Context, *RestrictPushSecretsRequest) (*RestrictPushSecretsResponse, error)
 	// Returns the caller's identity and grants.
 	WhoAmI(context.Context, *WhoAmIRequest) (*WhoAmIResponse, error)
 	// Checks whether a caller has a permission, and returns the grant that gives it.
@@ -316,9 +299,6 @@ func (UnimplementedAccessServiceServer) CreateInvitation(context.Context, *Creat
 }
 func (UnimplementedAccessServiceServer) RotateAuthority(context.Context, *RotateAuthorityRequest) (*RotateAuthorityResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RotateAuthority not implemented")
-}
-func (UnimplementedAccessServiceServer) RestrictPushSecrets(context.Context, *RestrictPushSecretsRequest) (*RestrictPushSecretsResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method RestrictPushSecrets not implemented")
 }
 func (UnimplementedAccessServiceServer) WhoAmI(context.Context, *WhoAmIRequest) (*WhoAmIResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method WhoAmI not implemented")
@@ -530,24 +510,6 @@ func _AccessService_RotateAuthority_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
-func _AccessService_RestrictPushSecrets_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RestrictPushSecretsRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(AccessServiceServer).RestrictPushSecrets(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: AccessService_RestrictPushSecrets_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AccessServiceServer).RestrictPushSecrets(ctx, req.(*RestrictPushSecretsRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _AccessService_WhoAmI_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(WhoAmIRequest)
 	if err := dec(in); err != nil {
@@ -648,10 +610,6 @@ var AccessService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RotateAuthority",
 			Handler:    _AccessService_RotateAuthority_Handler,
-		},
-		{
-			MethodName: "RestrictPushSecrets",
-			Handler:    _AccessService_RestrictPushSecrets_Handler,
 		},
 		{
 			MethodName: "WhoAmI",

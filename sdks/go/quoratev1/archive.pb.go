@@ -29,9 +29,8 @@ type ExportMetadataRequest struct {
 	// Also returns `ca`. Needs an administrator in every access mode. Only members of the metadata group have the key:
 	// the error of another node names them.
 	WithCa bool `protobuf:"varint,2,opt,name=with_ca,json=withCa,proto3" json:"with_ca,omitempty"`
-	// The caller reads `owners`. Otherwise a subscription that a revoked permission has stopped is exported as paused.
-	ReadsOwners bool `protobuf:"varint,3,opt,name=reads_owners,json=readsOwners,proto3" json:"reads_owners,omitempty"`
-	// The caller can decode a map with SCRAM passwords. Otherwise `with_access` leaves them out.
+	// Ignored. A node of 0.5.0 exports owners and passwords only if these are set.
+	ReadsOwners    bool `protobuf:"varint,3,opt,name=reads_owners,json=readsOwners,proto3" json:"reads_owners,omitempty"`
 	ReadsPasswords bool `protobuf:"varint,4,opt,name=reads_passwords,json=readsPasswords,proto3" json:"reads_passwords,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -100,10 +99,10 @@ type ExportMetadataResponse struct {
 	ClusterMap []byte                 `protobuf:"bytes,1,opt,name=cluster_map,json=clusterMap,proto3" json:"cluster_map,omitempty"`
 	// The cluster's clock before it read the map, in ms since 1970.
 	TimeMs uint64 `protobuf:"varint,2,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
-	// The map is as `with_access` asks. Older nodes ignore that field.
+	// The map is as `with_access` asks.
 	HasAccess bool                  `protobuf:"varint,3,opt,name=has_access,json=hasAccess,proto3" json:"has_access,omitempty"`
 	Ca        *CertificateAuthority `protobuf:"bytes,4,opt,name=ca,proto3" json:"ca,omitempty"`
-	// The topics whose window isn't the default. They aren't in `cluster_map`, so that older commands can decode it.
+	// The topics whose window isn't the default. They aren't in `cluster_map`.
 	DeduplicationWindows []*ExportedWindow `protobuf:"bytes,5,rep,name=deduplication_windows,json=deduplicationWindows,proto3" json:"deduplication_windows,omitempty"`
 	// The pauses, circuit breakers and push destinations of subscriptions, with their secrets. Empty: there are none.
 	DeliveryControls []byte `protobuf:"bytes,6,opt,name=delivery_controls,json=deliveryControls,proto3" json:"delivery_controls,omitempty"`
@@ -111,19 +110,18 @@ type ExportMetadataResponse struct {
 	KafkaTopics []byte `protobuf:"bytes,20,opt,name=kafka_topics,json=kafkaTopics,proto3" json:"kafka_topics,omitempty"`
 	// The rate limits of subscriptions, and `skip_unhealthy` of routes. Empty: there are none.
 	SubscriptionSettings []byte `protobuf:"bytes,21,opt,name=subscription_settings,json=subscriptionSettings,proto3" json:"subscription_settings,omitempty"`
-	// The owners of subscriptions, and which of them have lost their permission. Empty: the node has an older version.
+	// The owners of subscriptions, and which of them have lost their permission.
 	Owners []byte `protobuf:"bytes,22,opt,name=owners,proto3" json:"owners,omitempty"`
-	// Whether the node has a store for blobs. Absent: it has an older version.
+	// Whether the node has a store for blobs. Always present.
 	HasBlobStore *bool `protobuf:"varint,23,opt,name=has_blob_store,json=hasBlobStore,proto3,oneof" json:"has_blob_store,omitempty"`
 	// The queue and compaction settings of topics. Empty: there are none.
 	CleanupSettings []byte `protobuf:"bytes,24,opt,name=cleanup_settings,json=cleanupSettings,proto3" json:"cleanup_settings,omitempty"`
 	// The push subscriptions that the caller may not update, and that have a secret or a URL with a query. They are
-	// exported as paused, and without those. A cluster that has never had feature level 4 hides none until
-	// `RestrictPushSecrets` is called.
+	// exported as paused, and without those.
 	HiddenPushSecrets []string `protobuf:"bytes,25,rep,name=hidden_push_secrets,json=hiddenPushSecrets,proto3" json:"hidden_push_secrets,omitempty"`
-	// The settings of topics and subscriptions that need feature level 5. Empty: there are none.
+	// Further settings of topics and subscriptions, in the encoding of `Level5Settings`. Empty: there are none.
 	Level_5Settings []byte `protobuf:"bytes,26,opt,name=level_5_settings,json=level5Settings,proto3" json:"level_5_settings,omitempty"`
-	// The settings that need a higher feature level. Empty: there are none.
+	// All other settings, in the encoding of `LaterSettings`. Empty: there are none.
 	LaterSettings []byte `protobuf:"bytes,27,opt,name=later_settings,json=laterSettings,proto3" json:"later_settings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -372,33 +370,30 @@ type ExportPartitionRequest struct {
 	FromOffset *uint64 `protobuf:"varint,2,opt,name=from_offset,json=fromOffset,proto3,oneof" json:"from_offset,omitempty"`
 	// The `released_ms` of the previous batch, or an earlier time. Saves the server a search.
 	ReleasedMs uint64 `protobuf:"varint,3,opt,name=released_ms,json=releasedMs,proto3" json:"released_ms,omitempty"`
-	// Also returns `positions`. Can't be combined with `from_offset`.
+	// Also returns `positions`. Needs `reads_schedule_details`, and can't be combined with `from_offset`.
 	Positions bool `protobuf:"varint,4,opt,name=positions,proto3" json:"positions,omitempty"`
-	// The caller reads batches of version 2, which hold Kafka's records. Otherwise they are converted to version 1, as
-	// native readers see them: repeated and oversized headers are lost.
-	ReadsKafkaBatches bool `protobuf:"varint,5,opt,name=reads_kafka_batches,json=readsKafkaBatches,proto3" json:"reads_kafka_batches,omitempty"`
-	// The caller reads `gap_offsets`. Otherwise it gets empty, deleted messages for a gap.
-	ReadsGaps bool `protobuf:"varint,6,opt,name=reads_gaps,json=readsGaps,proto3" json:"reads_gaps,omitempty"`
 	// Returns batches up to `uncommitted_end_offset`, also those of open Kafka transactions. Without `from_offset`,
 	// returns `open_transactions`.
 	Uncommitted bool `protobuf:"varint,7,opt,name=uncommitted,proto3" json:"uncommitted,omitempty"`
-	// The caller reads `block`. Any other caller gets COMPACTED_PAST where its copy could be wrong.
-	ReadsBlocks bool `protobuf:"varint,8,opt,name=reads_blocks,json=readsBlocks,proto3" json:"reads_blocks,omitempty"`
 	// The partition's `compacted_offset` when the copy began. COMPACTED_PAST: compaction has since removed a tombstone
 	// that the copy lacks.
 	SeenCompactedOffset uint64 `protobuf:"varint,9,opt,name=seen_compacted_offset,json=seenCompactedOffset,proto3" json:"seen_compacted_offset,omitempty"`
-	// The caller decodes `positions` that name the handled messages of a queue. Otherwise those are left out.
-	ReadsJobs bool `protobuf:"varint,10,opt,name=reads_jobs,json=readsJobs,proto3" json:"reads_jobs,omitempty"`
 	// Identifies a backup or a mirror. 0: its connection does. For a while, a queue doesn't free the messages that the
 	// copy's last positions need, or that follow its last `from_offset`.
 	CopyId uint64 `protobuf:"fixed64,11,opt,name=copy_id,json=copyId,proto3" json:"copy_id,omitempty"`
 	// The call ends that hold, and sets none.
 	HoldsNothing bool `protobuf:"varint,12,opt,name=holds_nothing,json=holdsNothing,proto3" json:"holds_nothing,omitempty"`
-	// With `reads_jobs`: the caller decodes `positions` with the part of a schedule's progress that needs feature
-	// level 6. Otherwise that part is left out.
+	// The caller decodes the present format of `positions`. A command from before 0.5.0 doesn't set this, and is refused,
+	// because its copy would be incomplete.
 	ReadsScheduleDetails bool `protobuf:"varint,13,opt,name=reads_schedule_details,json=readsScheduleDetails,proto3" json:"reads_schedule_details,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// Ignored. A node of 0.5.0 exports Kafka's batches, gaps, blocks and the record of handled messages only if these are
+	// set. That includes a leader of 0.5.0 to which the request is forwarded during an upgrade.
+	ReadsKafkaBatches bool `protobuf:"varint,5,opt,name=reads_kafka_batches,json=readsKafkaBatches,proto3" json:"reads_kafka_batches,omitempty"`
+	ReadsGaps         bool `protobuf:"varint,6,opt,name=reads_gaps,json=readsGaps,proto3" json:"reads_gaps,omitempty"`
+	ReadsBlocks       bool `protobuf:"varint,8,opt,name=reads_blocks,json=readsBlocks,proto3" json:"reads_blocks,omitempty"`
+	ReadsJobs         bool `protobuf:"varint,10,opt,name=reads_jobs,json=readsJobs,proto3" json:"reads_jobs,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ExportPartitionRequest) Reset() {
@@ -459,30 +454,9 @@ func (x *ExportPartitionRequest) GetPositions() bool {
 	return false
 }
 
-func (x *ExportPartitionRequest) GetReadsKafkaBatches() bool {
-	if x != nil {
-		return x.ReadsKafkaBatches
-	}
-	return false
-}
-
-func (x *ExportPartitionRequest) GetReadsGaps() bool {
-	if x != nil {
-		return x.ReadsGaps
-	}
-	return false
-}
-
 func (x *ExportPartitionRequest) GetUncommitted() bool {
 	if x != nil {
 		return x.Uncommitted
-	}
-	return false
-}
-
-func (x *ExportPartitionRequest) GetReadsBlocks() bool {
-	if x != nil {
-		return x.ReadsBlocks
 	}
 	return false
 }
@@ -492,13 +466,6 @@ func (x *ExportPartitionRequest) GetSeenCompactedOffset() uint64 {
 		return x.SeenCompactedOffset
 	}
 	return 0
-}
-
-func (x *ExportPartitionRequest) GetReadsJobs() bool {
-	if x != nil {
-		return x.ReadsJobs
-	}
-	return false
 }
 
 func (x *ExportPartitionRequest) GetCopyId() uint64 {
@@ -518,6 +485,34 @@ func (x *ExportPartitionRequest) GetHoldsNothing() bool {
 func (x *ExportPartitionRequest) GetReadsScheduleDetails() bool {
 	if x != nil {
 		return x.ReadsScheduleDetails
+	}
+	return false
+}
+
+func (x *ExportPartitionRequest) GetReadsKafkaBatches() bool {
+	if x != nil {
+		return x.ReadsKafkaBatches
+	}
+	return false
+}
+
+func (x *ExportPartitionRequest) GetReadsGaps() bool {
+	if x != nil {
+		return x.ReadsGaps
+	}
+	return false
+}
+
+func (x *ExportPartitionRequest) GetReadsBlocks() bool {
+	if x != nil {
+		return x.ReadsBlocks
+	}
+	return false
+}
+
+func (x *ExportPartitionRequest) GetReadsJobs() bool {
+	if x != nil {
+		return x.ReadsJobs
 	}
 	return false
 }
@@ -565,7 +560,7 @@ type ExportPartitionResponse struct {
 	Erasure uint64 `protobuf:"varint,20,opt,name=erasure,proto3" json:"erasure,omitempty"`
 	// The offset after the last tombstone that compaction has removed.
 	TombstoneFloor uint64 `protobuf:"varint,21,opt,name=tombstone_floor,json=tombstoneFloor,proto3" json:"tombstone_floor,omitempty"`
-	// Whether the partition has ever sent messages of a transaction or a route. Absent: the node has an older version.
+	// Whether the partition has ever sent messages of a transaction or a route. Always present.
 	HasSent *bool `protobuf:"varint,22,opt,name=has_sent,json=hasSent,proto3,oneof" json:"has_sent,omitempty"`
 	// With `positions`: the topics to which transactions have published while they acknowledged messages of this one.
 	TransactionTopicIds []uint64 `protobuf:"varint,23,rep,packed,name=transaction_topic_ids,json=transactionTopicIds,proto3" json:"transaction_topic_ids,omitempty"`
@@ -989,10 +984,9 @@ type ExportedBatch struct {
 	Batch      []byte `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
 	// As in `ReadResponse.Batch`.
 	Publishers []byte `protobuf:"bytes,5,opt,name=publishers,proto3" json:"publishers,omitempty"`
-	// Above 0: this is no batch, but a gap of that many offsets without records. An import needs feature level 4.
+	// Above 0: this is no batch, but a gap of that many offsets without records.
 	GapOffsets uint64 `protobuf:"varint,6,opt,name=gap_offsets,json=gapOffsets,proto3" json:"gap_offsets,omitempty"`
-	// Instead of `batch`: batches of a rewritten log with their offsets and times (docs/internals/data-layout.md). An
-	// import needs feature level 4.
+	// Instead of `batch`: batches of a rewritten log with their offsets and times (docs/internals/data-layout.md).
 	Block []byte `protobuf:"bytes,7,opt,name=block,proto3" json:"block,omitempty"`
 	// The number of offsets that `block` covers.
 	BlockOffsets  uint64 `protobuf:"varint,8,opt,name=block_offsets,json=blockOffsets,proto3" json:"block_offsets,omitempty"`
@@ -1184,19 +1178,19 @@ type ImportPartitionRequest struct {
 	StartOffset *uint64 `protobuf:"varint,2,opt,name=start_offset,json=startOffset,proto3,oneof" json:"start_offset,omitempty"`
 	// At most 256 batches. Each must begin where the log ends.
 	Batches []*ExportedBatch `protobuf:"bytes,3,rep,name=batches,proto3" json:"batches,omitempty"`
-	// Clients' records will get no offset before this one. The gap begins with the first of them. Needs feature level 4.
+	// Clients' records will get no offset before this one. The gap begins with the first of them.
 	AppendOffset *uint64 `protobuf:"varint,6,opt,name=append_offset,json=appendOffset,proto3,oneof" json:"append_offset,omitempty"`
-	// Removes the messages before this offset, like Kafka's DeleteRecords. Needs feature level 4.
+	// Removes the messages before this offset, like Kafka's DeleteRecords.
 	RemovedBeforeOffset *uint64 `protobuf:"varint,7,opt,name=removed_before_offset,json=removedBeforeOffset,proto3,oneof" json:"removed_before_offset,omitempty"`
 	// Exported positions, translated to this cluster's subscription ids. Empty: unchanged.
 	Positions []byte `protobuf:"bytes,4,opt,name=positions,proto3" json:"positions,omitempty"`
-	// Is stored for a mirror. Needs feature level 4.
+	// Is stored for a mirror.
 	Source *SourceMarks `protobuf:"bytes,9,opt,name=source,proto3" json:"source,omitempty"`
 	// Ends the import permanently. Can't be combined with the fields above.
 	Finish bool `protobuf:"varint,5,opt,name=finish,proto3" json:"finish,omitempty"`
-	// With `finish`: raises `append_offset` by this count, in the same step. Needs feature level 4.
+	// With `finish`: raises `append_offset` by this count, in the same step.
 	SkippedOffsets uint64 `protobuf:"varint,8,opt,name=skipped_offsets,json=skippedOffsets,proto3" json:"skipped_offsets,omitempty"`
-	// Can't be combined with the fields above. Needs feature level 5.
+	// Can't be combined with the fields above.
 	Replacement   *ReplacementStep `protobuf:"bytes,10,opt,name=replacement,proto3" json:"replacement,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2313,19 +2307,19 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"fromOffset\x88\x01\x01\x12\x1f\n" +
 	"\vreleased_ms\x18\x03 \x01(\x04R\n" +
 	"releasedMs\x12\x1c\n" +
-	"\tpositions\x18\x04 \x01(\bR\tpositions\x12.\n" +
-	"\x13reads_kafka_batches\x18\x05 \x01(\bR\x11readsKafkaBatches\x12\x1d\n" +
-	"\n" +
-	"reads_gaps\x18\x06 \x01(\bR\treadsGaps\x12 \n" +
-	"\vuncommitted\x18\a \x01(\bR\vuncommitted\x12!\n" +
-	"\freads_blocks\x18\b \x01(\bR\vreadsBlocks\x122\n" +
-	"\x15seen_compacted_offset\x18\t \x01(\x04R\x13seenCompactedOffset\x12\x1d\n" +
-	"\n" +
-	"reads_jobs\x18\n" +
-	" \x01(\bR\treadsJobs\x12\x17\n" +
+	"\tpositions\x18\x04 \x01(\bR\tpositions\x12 \n" +
+	"\vuncommitted\x18\a \x01(\bR\vuncommitted\x122\n" +
+	"\x15seen_compacted_offset\x18\t \x01(\x04R\x13seenCompactedOffset\x12\x17\n" +
 	"\acopy_id\x18\v \x01(\x06R\x06copyId\x12#\n" +
 	"\rholds_nothing\x18\f \x01(\bR\fholdsNothing\x124\n" +
-	"\x16reads_schedule_details\x18\r \x01(\bR\x14readsScheduleDetailsB\x0e\n" +
+	"\x16reads_schedule_details\x18\r \x01(\bR\x14readsScheduleDetails\x12.\n" +
+	"\x13reads_kafka_batches\x18\x05 \x01(\bR\x11readsKafkaBatches\x12\x1d\n" +
+	"\n" +
+	"reads_gaps\x18\x06 \x01(\bR\treadsGaps\x12!\n" +
+	"\freads_blocks\x18\b \x01(\bR\vreadsBlocks\x12\x1d\n" +
+	"\n" +
+	"reads_jobs\x18\n" +
+	" \x01(\bR\treadsJobsB\x0e\n" +
 	"\f_from_offset\"\xdb\t\n" +
 	"\x17ExportPartitionResponse\x12(\n" +
 	"\x10log_start_offset\x18\x01 \x01(\x04R\x0elogStartOffset\x12\x1d\n" +

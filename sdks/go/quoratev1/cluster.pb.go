@@ -711,10 +711,10 @@ type GetStatusResponse struct {
 	// Partitions that lack a leader or a replica, or whose replica is being moved. An entry without a topic is the
 	// metadata group.
 	Conditions []*PartitionCondition `protobuf:"bytes,6,rep,name=conditions,proto3" json:"conditions,omitempty"`
-	// See UpdateZonesRequest. Below feature level 5, it is also empty while no node is in that zone.
+	// See UpdateZonesRequest.
 	LeaderZone       string `protobuf:"bytes,7,opt,name=leader_zone,json=leaderZone,proto3" json:"leader_zone,omitempty"`
 	KafkaReadsInZone bool   `protobuf:"varint,8,opt,name=kafka_reads_in_zone,json=kafkaReadsInZone,proto3" json:"kafka_reads_in_zone,omitempty"`
-	// The feature level that the cluster uses. 0: the node that answered has an older version.
+	// The feature level that the cluster uses.
 	FeatureLevel uint32 `protobuf:"varint,9,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	// A node keeps the cluster below the feature level of its own version, until FinishUpgrade is called.
 	UpgradeHeld   bool `protobuf:"varint,10,opt,name=upgrade_held,json=upgradeHeld,proto3" json:"upgrade_held,omitempty"`
@@ -1020,7 +1020,7 @@ type NodeStatus struct {
 	CertificateExpiresMs uint64 `protobuf:"varint,15,opt,name=certificate_expires_ms,json=certificateExpiresMs,proto3" json:"certificate_expires_ms,omitempty"`
 	// Why clients would refuse that certificate, or why a new one isn't in use. Empty: no problem.
 	CertificateProblem string `protobuf:"bytes,16,opt,name=certificate_problem,json=certificateProblem,proto3" json:"certificate_problem,omitempty"`
-	// The node's version. Empty: it didn't respond, or is older than 0.4.0.
+	// The node's version. Empty: it didn't respond.
 	Version string `protobuf:"bytes,17,opt,name=version,proto3" json:"version,omitempty"`
 	// The highest feature level that the node supports. For one that didn't respond: the level that it last registered.
 	FeatureLevel uint32 `protobuf:"varint,18,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
@@ -2254,7 +2254,7 @@ type EraseClusterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Also erases at this interval from now on: 1 minute to 10 years. 0: no longer. Absent: unchanged.
 	Every *durationpb.Duration `protobuf:"bytes,1,opt,name=every,proto3" json:"every,omitempty"`
-	// A retry with the same id starts no further erasure. Ignored below feature level 5.
+	// A retry with the same id starts no further erasure.
 	RequestId     string `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -44,7 +44,7 @@ const (
 type ClusterServiceClient interface {
 	GetCluster(ctx context.Context, in *GetClusterRequest, opts ...grpc.CallOption) (*GetClusterResponse, error)
 	// The current map at once, then a response after each change of nodes, topics or leaders. This is how clients
-	// discover leaders. Older nodes ignore the request's fields, and always send the whole map.
+	// discover leaders.
 	WatchCluster(ctx context.Context, in *WatchClusterRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchClusterResponse], error)
 	// Transfers the leadership of a partition to another of its replicas.
 	TransferLeader(ctx context.Context, in *TransferLeaderRequest, opts ...grpc.CallOption) (*TransferLeaderResponse, error)
@@ -57,10 +57,10 @@ type ClusterServiceClient interface {
 	// Raises the cluster's feature level to the highest that all nodes support, if `cluster.hold_upgrade` has held it.
 	// No node can go back to an older version afterwards. NOT_YET_SUPPORTED: a node is down, or runs an older version.
 	FinishUpgrade(ctx context.Context, in *FinishUpgradeRequest, opts ...grpc.CallOption) (*FinishUpgradeResponse, error)
-	// Changes how the cluster uses its zones. GetStatus returns the settings. Needs feature level 4.
+	// Changes how the cluster uses its zones. GetStatus returns the settings.
 	UpdateZones(ctx context.Context, in *UpdateZonesRequest, opts ...grpc.CallOption) (*UpdateZonesResponse, error)
 	// Starts an erasure: each partition rewrites its log without the messages that were deleted before the call, and then
-	// each node rewrites its files. Returns at once. Needs feature level 4.
+	// each node rewrites its files. Returns at once.
 	EraseCluster(ctx context.Context, in *EraseClusterRequest, opts ...grpc.CallOption) (*EraseClusterResponse, error)
 	// Returns the last erasure, and how far each node is.
 	GetErasure(ctx context.Context, in *GetErasureRequest, opts ...grpc.CallOption) (*GetErasureResponse, error)
@@ -243,7 +243,7 @@ func (c *clusterServiceClient) DeleteDivergedCopies(ctx context.Context, in *Del
 type ClusterServiceServer interface {
 	GetCluster(context.Context, *GetClusterRequest) (*GetClusterResponse, error)
 	// The current map at once, then a response after each change of nodes, topics or leaders. This is how clients
-	// discover leaders. Older nodes ignore the request's fields, and always send the whole map.
+	// discover leaders.
 	WatchCluster(*WatchClusterRequest, grpc.ServerStreamingServer[WatchClusterResponse]) error
 	// Transfers the leadership of a partition to another of its replicas.
 	TransferLeader(context.Context, *TransferLeaderRequest) (*TransferLeaderResponse, error)
@@ -256,10 +256,10 @@ type ClusterServiceServer interface {
 	// Raises the cluster's feature level to the highest that all nodes support, if `cluster.hold_upgrade` has held it.
 	// No node can go back to an older version afterwards. NOT_YET_SUPPORTED: a node is down, or runs an older version.
 	FinishUpgrade(context.Context, *FinishUpgradeRequest) (*FinishUpgradeResponse, error)
-	// Changes how the cluster uses its zones. GetStatus returns the settings. Needs feature level 4.
+	// Changes how the cluster uses its zones. GetStatus returns the settings.
 	UpdateZones(context.Context, *UpdateZonesRequest) (*UpdateZonesResponse, error)
 	// Starts an erasure: each partition rewrites its log without the messages that were deleted before the call, and then
-	// each node rewrites its files. Returns at once. Needs feature level 4.
+	// each node rewrites its files. Returns at once.
 	EraseCluster(context.Context, *EraseClusterRequest) (*EraseClusterResponse, error)
 	// Returns the last erasure, and how far each node is.
 	GetErasure(context.Context, *GetErasureRequest) (*GetErasureResponse, error)

@@ -26,7 +26,6 @@ const (
 type Accuracy int32
 
 const (
-	// The node runs an older version.
 	Accuracy_ACCURACY_UNSPECIFIED Accuracy = 0
 	Accuracy_ACCURACY_EXACT       Accuracy = 1
 	// The true figure may be higher.
@@ -83,7 +82,7 @@ func (Accuracy) EnumDescriptor() ([]byte, []int) {
 }
 
 // When an event happens if the recent trend continues. A field of this type is absent while the answer is unknown:
-// there are too few samples, or a node didn't answer or runs an older version.
+// there are too few samples, or a node didn't answer.
 type Forecast struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// From now until the event. 0: it has happened. Absent: it isn't expected.

@@ -435,8 +435,7 @@ type ListValuesRequest struct {
 	// Leaves out the values.
 	KeysOnly bool `protobuf:"varint,5,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	// Lists each partition in the order of revisions, the oldest first. Set it for every page. Such a list reads the
-	// whole log, and a key that is put meanwhile may be listed again. Nodes of 0.4.0 ignore this field: their list has
-	// another order if a `next_page_token` contains `~`.
+	// whole log, and a key that is put meanwhile may be listed again.
 	ByRevision    bool `protobuf:"varint,6,opt,name=by_revision,json=byRevision,proto3" json:"by_revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -42,7 +42,7 @@ type KeyValueServiceClient interface {
 	// Succeeds also if the key has no value, unless a revision is expected.
 	DeleteValue(ctx context.Context, in *DeleteValueRequest, opts ...grpc.CallOption) (*DeleteValueResponse, error)
 	// Lists the current values by partition. A key that has a value during all pages is listed once. It may be listed
-	// again below feature level 5, or if the leader changes in a cluster with encrypted directories.
+	// again if the leader changes in a cluster with encrypted directories.
 	ListValues(ctx context.Context, in *ListValuesRequest, opts ...grpc.CallOption) (*ListValuesResponse, error)
 	// Streams the changes that compaction has left, then `caught_up`, then every new change. The changes of one key are
 	// in order. Ends like ReaderService.Read when a leader changes: call again with the latest `positions`. After
@@ -133,7 +133,7 @@ type KeyValueServiceServer interface {
 	// Succeeds also if the key has no value, unless a revision is expected.
 	DeleteValue(context.Context, *DeleteValueRequest) (*DeleteValueResponse, error)
 	// Lists the current values by partition. A key that has a value during all pages is listed once. It may be listed
-	// again below feature level 5, or if the leader changes in a cluster with encrypted directories.
+	// again if the leader changes in a cluster with encrypted directories.
 	ListValues(context.Context, *ListValuesRequest) (*ListValuesResponse, error)
 	// Streams the changes that compaction has left, then `caught_up`, then every new change. The changes of one key are
 	// in order. Ends like ReaderService.Read when a leader changes: call again with the latest `positions`. After

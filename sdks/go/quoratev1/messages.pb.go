@@ -107,7 +107,7 @@ func (MessageState) EnumDescriptor() ([]byte, []int) {
 type UnknownReason int32
 
 const (
-	// The state is another, or the leader runs 0.4.0.
+	// The state isn't UNKNOWN.
 	UnknownReason_UNKNOWN_REASON_UNSPECIFIED UnknownReason = 0
 	// The topic doesn't have the message. A queue removes a finished job after its acknowledged retention.
 	UnknownReason_UNKNOWN_REASON_NOT_FOUND UnknownReason = 1
@@ -618,8 +618,7 @@ type CancelMessageRequest struct {
 	// As in GetMessageStatusRequest.
 	Subscription string `protobuf:"bytes,2,opt,name=subscription,proto3" json:"subscription,omitempty"`
 	// Also cancels a running message: no further attempt begins, its subscriber loses the lease, and a later transaction
-	// with its ack is refused. Its handler may still finish, even beside the next message of its ordering key. Older
-	// nodes ignore this, and answer RUNNING.
+	// with its ack is refused. Its handler may still finish, even beside the next message of its ordering key.
 	EvenIfRunning bool `protobuf:"varint,3,opt,name=even_if_running,json=evenIfRunning,proto3" json:"even_if_running,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1220,13 +1219,12 @@ type ListMessagesRequest struct {
 	// The previous page's `next_page_token`. The other fields must stay the same.
 	PageToken string `protobuf:"bytes,9,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// Only the messages that match this subscription's filter, each with its status. `topic` may then be empty. Needs
-	// `subscriptions.get` too, and feature level 5.
+	// `subscriptions.get` too.
 	Subscription string `protobuf:"bytes,10,opt,name=subscription,proto3" json:"subscription,omitempty"`
 	// With `subscription`: only messages in one of these states. Empty: all.
 	States []MessageState `protobuf:"varint,11,rep,packed,name=states,proto3,enum=quorate.v1.MessageState" json:"states,omitempty"`
 	// Lists each partition from its end back to `start`, which can't be `last`, and merges the partitions by publish
-	// time. A partition's messages keep the order of their offsets, even where their producers' clocks disagree. Older
-	// nodes ignore this field, so check `newest_first` in the response.
+	// time. A partition's messages keep the order of their offsets, even where their producers' clocks disagree.
 	NewestFirst   bool `protobuf:"varint,12,opt,name=newest_first,json=newestFirst,proto3" json:"newest_first,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

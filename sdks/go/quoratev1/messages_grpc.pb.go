@@ -49,8 +49,8 @@ type MessageServiceClient interface {
 	DeleteMessages(ctx context.Context, in *DeleteMessagesRequest, opts ...grpc.CallOption) (*DeleteMessagesResponse, error)
 	// Deletes everything before a position of each partition, as DeleteMessages does.
 	PurgeMessages(ctx context.Context, in *PurgeMessagesRequest, opts ...grpc.CallOption) (*PurgeMessagesResponse, error)
-	// The state of a message in one subscription. Needs feature level 5, and `subscriptions.get`. The sender of a
-	// bus's task needs only `topics.publish` for the task's own subscription.
+	// The state of a message in one subscription. Needs `subscriptions.get`. The sender of a bus's task needs only
+	// `topics.publish` for the task's own subscription.
 	GetMessageStatus(ctx context.Context, in *GetMessageStatusRequest, opts ...grpc.CallOption) (*GetMessageStatusResponse, error)
 	// Reports the ends of many messages, each within a second. Each watch is checked and counted like a GetMessageStatus,
 	// and has one result. The first response is empty. After the client's last request, the stream ends with its last
@@ -174,8 +174,8 @@ type MessageServiceServer interface {
 	DeleteMessages(context.Context, *DeleteMessagesRequest) (*DeleteMessagesResponse, error)
 	// Deletes everything before a position of each partition, as DeleteMessages does.
 	PurgeMessages(context.Context, *PurgeMessagesRequest) (*PurgeMessagesResponse, error)
-	// The state of a message in one subscription. Needs feature level 5, and `subscriptions.get`. The sender of a
-	// bus's task needs only `topics.publish` for the task's own subscription.
+	// The state of a message in one subscription. Needs `subscriptions.get`. The sender of a bus's task needs only
+	// `topics.publish` for the task's own subscription.
 	GetMessageStatus(context.Context, *GetMessageStatusRequest) (*GetMessageStatusResponse, error)
 	// Reports the ends of many messages, each within a second. Each watch is checked and counted like a GetMessageStatus,
 	// and has one result. The first response is empty. After the client's last request, the stream ends with its last

@@ -31,7 +31,7 @@ type SendRequestRequest struct {
 	Data       []byte            `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
 	Attributes map[string]string `protobuf:"bytes,3,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// After REQUEST_FAILED or REPLIER_LOST, sends the request once more, to another replier. It may then be executed
-	// twice. Older nodes ignore it.
+	// twice.
 	RetryElsewhere bool `protobuf:"varint,4,opt,name=retry_elsewhere,json=retryElsewhere,proto3" json:"retry_elsewhere,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

@@ -1013,8 +1013,7 @@ type ReportSagaStepRequest struct {
 	//	*ReportSagaStepRequest_Error
 	//	*ReportSagaStepRequest_Untouched
 	Outcome isReportSagaStepRequest_Outcome `protobuf_oneof:"outcome"`
-	// With `error`: the action isn't tried again, and the saga compensates. A compensation is always retried. Older nodes
-	// ignore this field.
+	// With `error`: the action isn't tried again, and the saga compensates. A compensation is always retried.
 	Permanent     bool `protobuf:"varint,6,opt,name=permanent,proto3" json:"permanent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -34,8 +34,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Sagas: sequences of steps that are undone in reverse order if one fails. The sagas of a bus are streams of states in
-// the keyed topic `BUS.sagas`. Inputs and results are JSON text. While a cluster has nodes of a release without this
-// service, only GetSaga and ListSagas work; the others fail with NOT_YET_SUPPORTED.
+// the keyed topic `BUS.sagas`. Inputs and results are JSON text.
 type SagaServiceClient interface {
 	// Starts a saga, unless the bus has one with this id. Creates the topic and the subscriptions of the steps if they
 	// are missing.
@@ -152,8 +151,7 @@ func (c *sagaServiceClient) SkipSagaStep(ctx context.Context, in *SkipSagaStepRe
 // for forward compatibility.
 //
 // Sagas: sequences of steps that are undone in reverse order if one fails. The sagas of a bus are streams of states in
-// the keyed topic `BUS.sagas`. Inputs and results are JSON text. While a cluster has nodes of a release without this
-// service, only GetSaga and ListSagas work; the others fail with NOT_YET_SUPPORTED.
+// the keyed topic `BUS.sagas`. Inputs and results are JSON text.
 type SagaServiceServer interface {
 	// Starts a saga, unless the bus has one with this id. Creates the topic and the subscriptions of the steps if they
 	// are missing.

@@ -96,7 +96,7 @@ type Schedule struct {
 	// Whole seconds, from 1 s to 366 days. The occurrences are its multiples since `start_time`, or else since 1970.
 	Interval *durationpb.Duration `protobuf:"bytes,5,opt,name=interval,proto3" json:"interval,omitempty"`
 	// Only with `interval`: the first occurrence, in the years 1970 to 2999. It is rounded down to a whole second.
-	// Occurrences before the put are neither published nor counted. Needs feature level 6.
+	// Occurrences before the put are neither published nor counted.
 	StartTime *timestamppb.Timestamp `protobuf:"bytes,15,opt,name=start_time,json=startTime,proto3" json:"start_time,omitempty"`
 	// At most 64 KiB with its attributes and key; without `deliver_at`, `expire_at` and `deduplication_id`. The ordering
 	// key can't change. Each occurrence gets the attributes `quorate.schedule`, with the name, and
@@ -276,10 +276,9 @@ type ScheduleStatus struct {
 	// Why the schedule can't publish. Empty: it can.
 	Problem string `protobuf:"bytes,5,opt,name=problem,proto3" json:"problem,omitempty"`
 	// The occurrences that were already due when a pause or a new timing dropped them. They are counted a moment after
-	// that change, and from feature level 6 on.
+	// that change.
 	DroppedTotal uint64 `protobuf:"varint,6,opt,name=dropped_total,json=droppedTotal,proto3" json:"dropped_total,omitempty"`
-	// The times of day that got no occurrence of their own, because the clocks were put forward. They are counted from
-	// feature level 6 on.
+	// The times of day that got no occurrence of their own, because the clocks were put forward.
 	ClockSkippedTotal uint64 `protobuf:"varint,7,opt,name=clock_skipped_total,json=clockSkippedTotal,proto3" json:"clock_skipped_total,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache

@@ -33,8 +33,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Schedules, which publish a message again and again. A schedule needs the permissions of a subscription with its name,
-// and counts as one in quotas. It ends with its topic. Changes need feature level 5. RESOURCE_NOT_FOUND: there is no
-// such schedule.
+// and counts as one in quotas. It ends with its topic. RESOURCE_NOT_FOUND: there is no such schedule.
 type ScheduleServiceClient interface {
 	// Creates or replaces a schedule. It publishes with the permissions of the caller, who needs `topics.publish`.
 	// Repeating the request changes nothing, unless the schedule is stopped: then the caller becomes its owner.
@@ -135,8 +134,7 @@ func (c *scheduleServiceClient) DeleteSchedule(ctx context.Context, in *DeleteSc
 // for forward compatibility.
 //
 // Schedules, which publish a message again and again. A schedule needs the permissions of a subscription with its name,
-// and counts as one in quotas. It ends with its topic. Changes need feature level 5. RESOURCE_NOT_FOUND: there is no
-// such schedule.
+// and counts as one in quotas. It ends with its topic. RESOURCE_NOT_FOUND: there is no such schedule.
 type ScheduleServiceServer interface {
 	// Creates or replaces a schedule. It publishes with the permissions of the caller, who needs `topics.publish`.
 	// Repeating the request changes nothing, unless the schedule is stopped: then the caller becomes its owner.

@@ -415,12 +415,11 @@ type PutSchemaRequest struct {
 	// Makes all checks, and no change.
 	ValidateOnly bool `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	// Only for Protocol Buffers: an encoded google.protobuf.FileDescriptorSet with the files that `definition` imports.
-	// Without a `definition`, the set's last file takes its place. Needs feature level 5.
+	// Without a `definition`, the set's last file takes its place.
 	DescriptorSet []byte `protobuf:"bytes,6,opt,name=descriptor_set,json=descriptorSet,proto3" json:"descriptor_set,omitempty"`
 	// Only for Protocol Buffers: the message that is checked, with or without its package. Empty: the definition's first.
-	// Needs feature level 5.
 	MessageName string `protobuf:"bytes,7,opt,name=message_name,json=messageName,proto3" json:"message_name,omitempty"`
-	// Applies to this revision and to later ones. Backward and forward need feature level 5.
+	// Applies to this revision and to later ones.
 	Compatibility SchemaCompatibility `protobuf:"varint,8,opt,name=compatibility,proto3,enum=quorate.v1.SchemaCompatibility" json:"compatibility,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -31,7 +31,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Schemas, which topics enforce on their publishers. Google's Pub/Sub API sees the same ones. A schema needs the
-// permissions of a topic with its name. Changes need feature level 4.
+// permissions of a topic with its name.
 type SchemaServiceClient interface {
 	// Creates a schema, or adds a revision. A revision that has this definition already becomes the newest instead.
 	// SCHEMA_INCOMPATIBLE: the readers or the messages of an earlier revision wouldn't fit.
@@ -109,7 +109,7 @@ func (c *schemaServiceClient) SetTopicSchema(ctx context.Context, in *SetTopicSc
 // for forward compatibility.
 //
 // Schemas, which topics enforce on their publishers. Google's Pub/Sub API sees the same ones. A schema needs the
-// permissions of a topic with its name. Changes need feature level 4.
+// permissions of a topic with its name.
 type SchemaServiceServer interface {
 	// Creates a schema, or adds a revision. A revision that has this definition already becomes the newest instead.
 	// SCHEMA_INCOMPATIBLE: the readers or the messages of an earlier revision wouldn't fit.

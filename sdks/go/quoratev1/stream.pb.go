@@ -34,8 +34,7 @@ type AppendToStreamRequest struct {
 	// Chosen by the client, at most 128 bytes. For ten minutes, another append to this stream with the same id changes
 	// nothing and gets the answer of the first. Empty: none.
 	RequestId string `protobuf:"bytes,5,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// Fails the request if a message's delay is longer than its topic's retention by age. Without it, the request fails
-	// only if that is true of all its messages.
+	// Ignored. The request always fails if a message's delay is longer than its topic's retention by age.
 	RefuseLongDelays bool `protobuf:"varint,6,opt,name=refuse_long_delays,json=refuseLongDelays,proto3" json:"refuse_long_delays,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache

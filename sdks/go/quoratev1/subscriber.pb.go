@@ -29,7 +29,7 @@ const (
 type KeyOrder int32
 
 const (
-	// The subscription isn't ordered, or the node runs an older version.
+	// The subscription isn't ordered.
 	KeyOrder_KEY_ORDER_UNSPECIFIED KeyOrder = 0
 	// Every earlier delivery of the key is settled or revoked.
 	KeyOrder_KEY_ORDER_FIRST KeyOrder = 1
@@ -363,7 +363,7 @@ type Credit struct {
 	Taken uint64 `protobuf:"varint,3,opt,name=taken,proto3" json:"taken,omitempty"`
 	// Drops the stream's unused credit, and all that is granted later. A stopping client sends this before it returns its
 	// prefetched deliveries, so that it doesn't get them again. Deliveries that are on their way, or for which another
-	// node holds credit, still arrive. Ignored in `Open`, and by older nodes.
+	// node holds credit, still arrive. Ignored in `Open`.
 	Ends          bool `protobuf:"varint,4,opt,name=ends,proto3" json:"ends,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -582,7 +582,7 @@ type Nack struct {
 	// The messages weren't processed: this attempt doesn't count, and they are redelivered at once.
 	Untouched bool `protobuf:"varint,4,opt,name=untouched,proto3" json:"untouched,omitempty"`
 	// Another attempt is useless: the messages become dead letters at once, with `error`. Without a dead-letter policy,
-	// or at an older node, this is an ordinary nack. Not together with `untouched`.
+	// this is an ordinary nack. Not together with `untouched`.
 	DeadLetter    bool `protobuf:"varint,5,opt,name=dead_letter,json=deadLetter,proto3" json:"dead_letter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1894,7 +1894,7 @@ type SubscribeRequest_Open struct {
 	HasStore bool `protobuf:"varint,4,opt,name=has_store,json=hasStore,proto3" json:"has_store,omitempty"`
 	// Asks for `delivery_ranges` and `settlement_ranges` instead of `deliveries` and `settlements`: they cost less per
 	// message. The client must derive the ack ids within a range (docs/design/delivery.md). Ignored without
-	// `has_store`, and by older nodes.
+	// `has_store`.
 	Ranges bool `protobuf:"varint,5,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	// Asks for `ended` when a partition has had no leader for 4 s. The client must open another stream for it. If
 	// false, a forwarded stream keeps waiting for that partition while any of its others has a leader.
@@ -1903,10 +1903,10 @@ type SubscribeRequest_Open struct {
 	// characters. It needn't be unique.
 	ConsumerName string `protobuf:"bytes,6,opt,name=consumer_name,json=consumerName,proto3" json:"consumer_name,omitempty"`
 	// The deliveries stay in flight when leadership is transferred, or this node shuts down. See
-	// `PartitionEnded.leases_kept`. If false, they are redelivered at once. Ignored by older nodes.
+	// `PartitionEnded.leases_kept`. If false, they are redelivered at once.
 	KeepsLeases bool `protobuf:"varint,7,opt,name=keeps_leases,json=keepsLeases,proto3" json:"keeps_leases,omitempty"`
 	// The client answers `Recall`. A delivery that isn't reported as taken then counts as waiting, and a cancel or an
-	// expiry reaches it. Ignored without `has_store`, and by older nodes.
+	// expiry reaches it. Ignored without `has_store`.
 	Recalls       bool `protobuf:"varint,8,opt,name=recalls,proto3" json:"recalls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -209,7 +209,6 @@ func (BreakerState) EnumDescriptor() ([]byte, []int) {
 type ConsumerState int32
 
 const (
-	// The leader runs an older version.
 	ConsumerState_CONSUMER_STATE_UNSPECIFIED ConsumerState = 0
 	ConsumerState_CONSUMER_STATE_HEALTHY     ConsumerState = 1
 	// Far slower than another consumer: it holds only a few seconds of work.
@@ -264,7 +263,6 @@ func (ConsumerState) EnumDescriptor() ([]byte, []int) {
 type ConsumerKind int32
 
 const (
-	// The client is connected to a node of an older version.
 	ConsumerKind_CONSUMER_KIND_UNSPECIFIED ConsumerKind = 0
 	ConsumerKind_CONSUMER_KIND_STREAM      ConsumerKind = 1
 	ConsumerKind_CONSUMER_KIND_PULL        ConsumerKind = 2
@@ -362,21 +360,20 @@ type Subscription struct {
 	Stopped string `protobuf:"bytes,15,opt,name=stopped,proto3" json:"stopped,omitempty"`
 	// Whether deliveries are paused. Can be set at creation; later by PauseSubscription and ResumeSubscription.
 	Paused bool `protobuf:"varint,16,opt,name=paused,proto3" json:"paused,omitempty"`
-	// Absent: none. Not for routes. Needs feature level 3.
+	// Absent: none. Not for routes.
 	CircuitBreaker *CircuitBreaker `protobuf:"bytes,17,opt,name=circuit_breaker,json=circuitBreaker,proto3" json:"circuit_breaker,omitempty"`
-	// Makes the broker post each message to a URL. Such a subscription has no subscribers. Not for routes. Needs feature
-	// level 3.
+	// Makes the broker post each message to a URL. Such a subscription has no subscribers. Not for routes.
 	Push *PushConfig `protobuf:"bytes,18,opt,name=push,proto3" json:"push,omitempty"`
 	// Output only.
 	CreateTime *timestamppb.Timestamp `protobuf:"bytes,19,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
-	// Output only. The last change of the settings; `create_time` if there was none since feature level 3.
+	// Output only. The last change of the settings; `create_time` if none is recorded.
 	UpdateTime *timestamppb.Timestamp `protobuf:"bytes,20,opt,name=update_time,json=updateTime,proto3" json:"update_time,omitempty"`
 	// The most deliveries per second, retries included: 1 to 1,000,000. The partitions that have messages to deliver
-	// share the limit. 0: no limit. Needs feature level 4.
+	// share the limit. 0: no limit.
 	MaxDeliveriesPerSecond uint32 `protobuf:"varint,21,opt,name=max_deliveries_per_second,json=maxDeliveriesPerSecond,proto3" json:"max_deliveries_per_second,omitempty"`
 	// Output only. In the subscription of a saga's step: `retry_policy` sets the pauses between the step's attempts. An
 	// update turns that on if it changes `retry_policy`, or its mask names only that field, and off if it removes the
-	// policy. Needs feature level 5.
+	// policy.
 	RetriesSteps bool `protobuf:"varint,22,opt,name=retries_steps,json=retriesSteps,proto3" json:"retries_steps,omitempty"`
 	// Output only, in GetSubscription. The id of the Kafka share group that consumes through the subscription. Empty:
 	// none.
@@ -750,7 +747,7 @@ type Route struct {
 	OrderingKey string `protobuf:"bytes,5,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
 	// An expression for the new data, such as `{"id": json.id}`. Empty: unchanged.
 	Data string `protobuf:"bytes,6,opt,name=data,proto3" json:"data,omitempty"`
-	// Only with the strategy FIRST. Absent: a destination is skipped only if it has no leader. Needs feature level 4.
+	// Only with the strategy FIRST. Absent: a destination is skipped only if it has no leader.
 	SkipUnhealthy *SkipUnhealthy `protobuf:"bytes,7,opt,name=skip_unhealthy,json=skipUnhealthy,proto3" json:"skip_unhealthy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1162,8 +1159,7 @@ type SubscriptionPartitionStatus struct {
 	// Some messages with a priority or a delivery time weren't counted in `depths`. Later calls continue the count.
 	DepthsPartial bool `protobuf:"varint,15,opt,name=depths_partial,json=depthsPartial,proto3" json:"depths_partial,omitempty"`
 	// The subscription's position: the offset of its oldest unsettled message, or `end_offset` if it has no backlog.
-	// Messages with a priority or a delivery time don't hold it back once the subscription has reached them. Absent if
-	// the leader runs an older version.
+	// Messages with a priority or a delivery time don't hold it back once the subscription has reached them.
 	PositionOffset *uint64 `protobuf:"varint,16,opt,name=position_offset,json=positionOffset,proto3,oneof" json:"position_offset,omitempty"`
 	// The offset that the partition's next message will get.
 	EndOffset uint64 `protobuf:"varint,17,opt,name=end_offset,json=endOffset,proto3" json:"end_offset,omitempty"`
@@ -1176,7 +1172,7 @@ type SubscriptionPartitionStatus struct {
 	BreakerOpenTime *timestamppb.Timestamp `protobuf:"bytes,21,opt,name=breaker_open_time,json=breakerOpenTime,proto3" json:"breaker_open_time,omitempty"`
 	// The error text of the last nack or failed push at this leader. Only for callers who may consume the subscription.
 	LastError string `protobuf:"bytes,22,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
-	// Messages that the filter didn't match. Counted from feature level 3 on, like `failed_total`.
+	// Messages that the filter didn't match.
 	FilteredTotal uint64 `protobuf:"varint,50,opt,name=filtered_total,json=filteredTotal,proto3" json:"filtered_total,omitempty"`
 	// Messages for which the filter or the route failed, and which didn't become dead letters.
 	FailedTotal uint64 `protobuf:"varint,51,opt,name=failed_total,json=failedTotal,proto3" json:"failed_total,omitempty"`
@@ -1195,10 +1191,10 @@ type SubscriptionPartitionStatus struct {
 	// Messages that were cancelled.
 	CancelledTotal uint64 `protobuf:"varint,58,opt,name=cancelled_total,json=cancelledTotal,proto3" json:"cancelled_total,omitempty"`
 	// The lowest offset in the backlog, also of a message with a priority or a delivery time, or `end_offset` if there is
-	// no backlog. It may be too low while `depths_partial` is set. Absent if the leader runs an older version.
+	// no backlog. It may be too low while `depths_partial` is set.
 	LowestOwedOffset *uint64 `protobuf:"varint,59,opt,name=lowest_owed_offset,json=lowestOwedOffset,proto3,oneof" json:"lowest_owed_offset,omitempty"`
 	// Whether a consumer other than a share group's member is attached, has pulled within the last minute, or holds a
-	// message. False if the leader runs an older version.
+	// message.
 	HasNativeConsumers bool `protobuf:"varint,60,opt,name=has_native_consumers,json=hasNativeConsumers,proto3" json:"has_native_consumers,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -1719,8 +1715,8 @@ type CreateSubscriptionRequest struct {
 	Subscription *Subscription          `protobuf:"bytes,1,opt,name=subscription,proto3" json:"subscription,omitempty"`
 	// The start position in every partition. It is resolved to offsets before the subscription is created, so messages
 	// published after the response are included. NO_LEADER: a partition has no leader to resolve it. Absent: the end of
-	// the log. From feature level 5 on, the subscription of a queue then also gets the jobs that nobody has handled,
-	// except those that a subscription with the same filter, or with none, still needs.
+	// the log. The subscription of a queue then also gets the jobs that nobody has handled, except those that a
+	// subscription with the same filter, or with none, still needs.
 	Start *Position `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
 	// An idempotency key chosen by the client, at most 128 bytes. A retry with the same id succeeds without being applied
 	// again, as long as the id is among the last 10,000 that changed a subscription. SUBSCRIPTION_NOT_FOUND: the request

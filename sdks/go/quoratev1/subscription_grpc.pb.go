@@ -46,14 +46,13 @@ type SubscriptionServiceClient interface {
 	UpdateSubscription(ctx context.Context, in *UpdateSubscriptionRequest, opts ...grpc.CallOption) (*UpdateSubscriptionResponse, error)
 	DeleteSubscription(ctx context.Context, in *DeleteSubscriptionRequest, opts ...grpc.CallOption) (*DeleteSubscriptionResponse, error)
 	// Stops deliveries until ResumeSubscription. Subscribers stay connected, and can settle their messages in flight. A
-	// nack or an expired lease costs no attempt meanwhile. Retention goes on. Idempotent. Needs feature level 3.
+	// nack or an expired lease costs no attempt meanwhile. Retention goes on. Idempotent.
 	PauseSubscription(ctx context.Context, in *PauseSubscriptionRequest, opts ...grpc.CallOption) (*PauseSubscriptionResponse, error)
 	// Ends a pause. Circuit breakers are closed afterwards. Idempotent.
 	ResumeSubscription(ctx context.Context, in *ResumeSubscriptionRequest, opts ...grpc.CallOption) (*ResumeSubscriptionResponse, error)
 	// Delivers the messages that a subscription has dead-lettered again, to that subscription only. Nothing is published:
 	// each message keeps its id, and its attempts start at 1. The dead letters stay in their topic, and are marked as
-	// redriven. One call does a limited amount of work: repeat it with `next_page_token` until that is empty. Needs
-	// feature level 3.
+	// redriven. One call does a limited amount of work: repeat it with `next_page_token` until that is empty.
 	RedriveDeadLetters(ctx context.Context, in *RedriveDeadLettersRequest, opts ...grpc.CallOption) (*RedriveDeadLettersResponse, error)
 	// Moves a subscription to a position. In each partition, all messages before the position become settled, and all
 	// later ones unsettled. Attempt counts are reset; pending dead letters are still published. Subscribers stay
@@ -210,14 +209,13 @@ type SubscriptionServiceServer interface {
 	UpdateSubscription(context.Context, *UpdateSubscriptionRequest) (*UpdateSubscriptionResponse, error)
 	DeleteSubscription(context.Context, *DeleteSubscriptionRequest) (*DeleteSubscriptionResponse, error)
 	// Stops deliveries until ResumeSubscription. Subscribers stay connected, and can settle their messages in flight. A
-	// nack or an expired lease costs no attempt meanwhile. Retention goes on. Idempotent. Needs feature level 3.
+	// nack or an expired lease costs no attempt meanwhile. Retention goes on. Idempotent.
 	PauseSubscription(context.Context, *PauseSubscriptionRequest) (*PauseSubscriptionResponse, error)
 	// Ends a pause. Circuit breakers are closed afterwards. Idempotent.
 	ResumeSubscription(context.Context, *ResumeSubscriptionRequest) (*ResumeSubscriptionResponse, error)
 	// Delivers the messages that a subscription has dead-lettered again, to that subscription only. Nothing is published:
 	// each message keeps its id, and its attempts start at 1. The dead letters stay in their topic, and are marked as
-	// redriven. One call does a limited amount of work: repeat it with `next_page_token` until that is empty. Needs
-	// feature level 3.
+	// redriven. One call does a limited amount of work: repeat it with `next_page_token` until that is empty.
 	RedriveDeadLetters(context.Context, *RedriveDeadLettersRequest) (*RedriveDeadLettersResponse, error)
 	// Moves a subscription to a position. In each partition, all messages before the position become settled, and all
 	// later ones unsettled. Attempt counts are reset; pending dead letters are still published. Subscribers stay

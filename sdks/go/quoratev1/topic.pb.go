@@ -27,8 +27,7 @@ const (
 
 type Topic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// [A-Za-z0-9._-]{1,249}, but not `.` or `..`. `_audit` and `_quorate*` are reserved. A name that begins with no
-	// letter needs feature level 3.
+	// [A-Za-z0-9._-]{1,249}, but not `.` or `..`. `_audit` and `_quorate*` are reserved.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Output only. Never reused, not even for a topic recreated with the same name.
 	TopicId uint64 `protobuf:"varint,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
@@ -51,46 +50,43 @@ type Topic struct {
 	Keyed bool `protobuf:"varint,10,opt,name=keyed,proto3" json:"keyed,omitempty"`
 	// Output only.
 	CreateTime *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=create_time,json=createTime,proto3" json:"create_time,omitempty"`
-	// Output only. The last change of the settings; `create_time` if there was none since feature level 3.
+	// Output only. The last change of the settings; `create_time` if none is recorded.
 	UpdateTime *timestamppb.Timestamp `protobuf:"bytes,12,opt,name=update_time,json=updateTime,proto3" json:"update_time,omitempty"`
 	// Input only, at creation. The limits that take the cluster's default instead of their value in `retention`: `age`,
-	// `bytes` or both. Older nodes ignore it.
+	// `bytes` or both.
 	DefaultLimits []string `protobuf:"bytes,13,rep,name=default_limits,json=defaultLimits,proto3" json:"default_limits,omitempty"`
 	// The hash that places ordering keys: `xxh3`, or `murmur2` as in Kafka's Java producer. Empty: `xxh3`. Chosen at
-	// creation. `murmur2` sets bit 51 of `topic_id`, fixes the number of partitions, and needs feature level 3.
+	// creation. `murmur2` sets bit 51 of `topic_id`, and fixes the number of partitions.
 	Partitioner string `protobuf:"bytes,14,opt,name=partitioner,proto3" json:"partitioner,omitempty"`
 	// Output only. The settings that Kafka clients have given the topic, except those that other fields show.
 	KafkaSettings map[string]string `protobuf:"bytes,15,rep,name=kafka_settings,json=kafkaSettings,proto3" json:"kafka_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// For how long a repeated `Message.deduplication_id` is recognised: 1 s to 7 days. Absent: 10 minutes. Any other
-	// value needs feature level 3.
+	// For how long a repeated `Message.deduplication_id` is recognised: 1 s to 7 days. Absent: 10 minutes.
 	DeduplicationWindow *durationpb.Duration `protobuf:"bytes,55,opt,name=deduplication_window,json=deduplicationWindow,proto3" json:"deduplication_window,omitempty"`
 	// A queue never removes a message that a subscription needs. It has no limit on age, and at a limit on bytes or
-	// messages a partition refuses publishers with QUEUE_FULL. Needs feature level 4.
+	// messages a partition refuses publishers with QUEUE_FULL.
 	Queue bool `protobuf:"varint,16,opt,name=queue,proto3" json:"queue,omitempty"`
 	// Removes messages of this age once no subscription needs them, and outside a queue no earlier one either. Without a
-	// subscription, removes nothing. Absent: 1 hour in a queue, and never in another topic. Needs feature level 4.
+	// subscription, removes nothing. Absent: 1 hour in a queue, and never in another topic.
 	AcknowledgedRetention *durationpb.Duration `protobuf:"bytes,17,opt,name=acknowledged_retention,json=acknowledgedRetention,proto3" json:"acknowledged_retention,omitempty"`
-	// Present: only the last message of each key is kept. A new topic then has no retention limits unless it sets some.
-	// A topic that is keyed and compacted from its creation on is a key-value store. Needs feature level 4.
+	// Present: only the last message of each key is kept. A new topic then has no retention limits unless it sets some. A
+	// topic that is keyed and compacted from its creation on is a key-value store.
 	Compaction *Compaction `protobuf:"bytes,18,opt,name=compaction,proto3" json:"compaction,omitempty"`
 	// Output only. SchemaService.SetTopicSchema changes it.
 	Schema *TopicSchema `protobuf:"bytes,19,opt,name=schema,proto3" json:"schema,omitempty"`
 	// Input only. Adds to `kafka_settings`, or replaces their values; an empty value removes a setting. Retention, the
-	// message size, the cleanup policy and the partitioner have fields of their own. Older nodes ignore it.
+	// message size, the cleanup policy and the partitioner have fields of their own.
 	SetKafkaSettings map[string]string `protobuf:"bytes,20,rep,name=set_kafka_settings,json=setKafkaSettings,proto3" json:"set_kafka_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Output only. The Kafka settings that don't have Kafka's meaning in this topic, each with the reason.
 	IneffectiveKafkaSettings map[string]string `protobuf:"bytes,21,rep,name=ineffective_kafka_settings,json=ineffectiveKafkaSettings,proto3" json:"ineffective_kafka_settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Present: older messages move to the nodes' `tier.store`, and stay readable at their offsets. Not for keyed or
-	// compacted topics, and messages can't have a priority or a delay. Removing it moves nothing back. Needs feature
-	// level 4.
+	// compacted topics, and messages can't have a priority or a delay. Removing it moves nothing back.
 	LocalRetention *LocalRetention `protobuf:"bytes,22,opt,name=local_retention,json=localRetention,proto3" json:"local_retention,omitempty"`
 	// What a queue does with a job that nobody has handled, and that no subscription takes. Its removal is always
 	// counted. `report`: it is reported, and removed after a day, or after an `acknowledged_retention` below 1 hour.
 	// `keep`: it is reported, stays, and counts towards the limits. `drop`: it is removed like an acknowledged one; in a
-	// dead-letter topic, that ends the reports. Empty: `report`, which a queue shows from feature level 5 on. The other
-	// values need that level.
+	// dead-letter topic, that ends the reports. Empty: `report`.
 	Unhandled string `protobuf:"bytes,23,opt,name=unhandled,proto3" json:"unhandled,omitempty"`
-	// Output only. The topic has had its number of partitions since this time, or longer. Absent from nodes before 0.4.0.
+	// Output only. The topic has had its number of partitions since this time, or longer.
 	PartitionsTime *timestamppb.Timestamp `protobuf:"bytes,24,opt,name=partitions_time,json=partitionsTime,proto3" json:"partitions_time,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1471,7 +1467,7 @@ func (x *DeleteTopicRequest) GetRequestId() string {
 	return ""
 }
 
-// What was deleted with the topic, as far as the caller may see it. Empty after a retry, and from an older node.
+// What was deleted with the topic, as far as the caller may see it. Empty after a retry.
 type DeleteTopicResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Subscriptions []string               `protobuf:"bytes,1,rep,name=subscriptions,proto3" json:"subscriptions,omitempty"`

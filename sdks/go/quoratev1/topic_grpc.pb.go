@@ -40,7 +40,7 @@ type TopicServiceClient interface {
 	UpdateTopic(ctx context.Context, in *UpdateTopicRequest, opts ...grpc.CallOption) (*UpdateTopicResponse, error)
 	DeleteTopic(ctx context.Context, in *DeleteTopicRequest, opts ...grpc.CallOption) (*DeleteTopicResponse, error)
 	// Asks every partition of a compacted topic to compact now, and starts compaction if it hasn't been started. Returns
-	// at once; `CleanupStatus.requested` is false again when a partition is done. Needs feature level 4.
+	// at once; `CleanupStatus.requested` is false again when a partition is done.
 	CompactTopic(ctx context.Context, in *CompactTopicRequest, opts ...grpc.CallOption) (*CompactTopicResponse, error)
 }
 
@@ -125,7 +125,7 @@ type TopicServiceServer interface {
 	UpdateTopic(context.Context, *UpdateTopicRequest) (*UpdateTopicResponse, error)
 	DeleteTopic(context.Context, *DeleteTopicRequest) (*DeleteTopicResponse, error)
 	// Asks every partition of a compacted topic to compact now, and starts compaction if it hasn't been started. Returns
-	// at once; `CleanupStatus.requested` is false again when a partition is done. Needs feature level 4.
+	// at once; `CleanupStatus.requested` is false again when a partition is done.
 	CompactTopic(context.Context, *CompactTopicRequest) (*CompactTopicResponse, error)
 	mustEmbedUnimplementedTopicServiceServer()
 }

@@ -86,8 +86,7 @@ type CommitTransactionRequest struct {
 	// Makes the transaction a half message: durable, and invisible until DecideTransaction publishes it. Not together
 	// with `ack_ids`.
 	Hold *Hold `protobuf:"bytes,5,opt,name=hold,proto3" json:"hold,omitempty"`
-	// Fails the request if a message's delay is longer than its topic's retention by age. Without it, the request fails
-	// only if that is true of all its messages.
+	// Ignored. The request always fails if a message's delay is longer than its topic's retention by age.
 	RefuseLongDelays bool `protobuf:"varint,6,opt,name=refuse_long_delays,json=refuseLongDelays,proto3" json:"refuse_long_delays,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache

@@ -230,7 +230,6 @@ governed! {
     };
     CreateInvitationRequest |_it, needs| needs.cluster(P::AccessChange);
     RotateAuthorityRequest |_it, needs| needs.cluster(P::AccessChange);
-    RestrictPushSecretsRequest |_it, needs| needs.cluster(P::AccessChange);
     RevokeKeyRequest (EXEMPT) |it, needs| needs.on(P::AccessGrant, &it.name);
     // The metadata group authorizes changes of grants itself.
     GrantRoleRequest |it, needs| {

@@ -24,8 +24,6 @@ from .access_pb2 import CreateInvitationRequest as CreateInvitationRequest
 from .access_pb2 import CreateInvitationResponse as CreateInvitationResponse
 from .access_pb2 import RotateAuthorityRequest as RotateAuthorityRequest
 from .access_pb2 import RotateAuthorityResponse as RotateAuthorityResponse
-from .access_pb2 import RestrictPushSecretsRequest as RestrictPushSecretsRequest
-from .access_pb2 import RestrictPushSecretsResponse as RestrictPushSecretsResponse
 from .access_pb2 import WhoAmIRequest as WhoAmIRequest
 from .access_pb2 import WhoAmIResponse as WhoAmIResponse
 from .access_pb2 import TestPermissionRequest as TestPermissionRequest

@@ -84,11 +84,6 @@ class AccessServiceStub:
                 request_serializer=quorate_dot_v1_dot_access__pb2.RotateAuthorityRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_access__pb2.RotateAuthorityResponse.FromString,
                 _registered_method=True)
-        self.RestrictPushSecrets = channel.unary_unary(
-                '/quorate.v1.AccessService/RestrictPushSecrets',
-                request_serializer=quorate_dot_v1_dot_access__pb2.RestrictPushSecretsRequest.SerializeToString,
-                response_deserializer=quorate_dot_v1_dot_access__pb2.RestrictPushSecretsResponse.FromString,
-                _registered_method=True)
         self.WhoAmI = channel.unary_unary(
                 '/quorate.v1.AccessService/WhoAmI',
                 request_serializer=quorate_dot_v1_dot_access__pb2.WhoAmIRequest.SerializeToString,
@@ -169,12 +164,6 @@ class AccessServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def RestrictPushSecrets(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def WhoAmI(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -245,11 +234,6 @@ def add_AccessServiceServicer_to_server(servicer, server):
                     servicer.RotateAuthority,
                     request_deserializer=quorate_dot_v1_dot_access__pb2.RotateAuthorityRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_access__pb2.RotateAuthorityResponse.SerializeToString,
-            ),
-            'RestrictPushSecrets': grpc.unary_unary_rpc_method_handler(
-                    servicer.RestrictPushSecrets,
-                    request_deserializer=quorate_dot_v1_dot_access__pb2.RestrictPushSecretsRequest.FromString,
-                    response_serializer=quorate_dot_v1_dot_access__pb2.RestrictPushSecretsResponse.SerializeToString,
             ),
             'WhoAmI': grpc.unary_unary_rpc_method_handler(
                     servicer.WhoAmI,
@@ -537,33 +521,6 @@ class AccessService:
             '/quorate.v1.AccessService/RotateAuthority',
             quorate_dot_v1_dot_access__pb2.RotateAuthorityRequest.SerializeToString,
             quorate_dot_v1_dot_access__pb2.RotateAuthorityResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def RestrictPushSecrets(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quorate.v1.AccessService/RestrictPushSecrets',
-            quorate_dot_v1_dot_access__pb2.RestrictPushSecretsRequest.SerializeToString,
-            quorate_dot_v1_dot_access__pb2.RestrictPushSecretsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -161,28 +161,28 @@ class ExportPartitionRequest(_message.Message):
     FROM_OFFSET_FIELD_NUMBER: _builtins.int
     RELEASED_MS_FIELD_NUMBER: _builtins.int
     POSITIONS_FIELD_NUMBER: _builtins.int
-    READS_KAFKA_BATCHES_FIELD_NUMBER: _builtins.int
-    READS_GAPS_FIELD_NUMBER: _builtins.int
     UNCOMMITTED_FIELD_NUMBER: _builtins.int
-    READS_BLOCKS_FIELD_NUMBER: _builtins.int
     SEEN_COMPACTED_OFFSET_FIELD_NUMBER: _builtins.int
-    READS_JOBS_FIELD_NUMBER: _builtins.int
     COPY_ID_FIELD_NUMBER: _builtins.int
     HOLDS_NOTHING_FIELD_NUMBER: _builtins.int
     READS_SCHEDULE_DETAILS_FIELD_NUMBER: _builtins.int
+    READS_KAFKA_BATCHES_FIELD_NUMBER: _builtins.int
+    READS_GAPS_FIELD_NUMBER: _builtins.int
+    READS_BLOCKS_FIELD_NUMBER: _builtins.int
+    READS_JOBS_FIELD_NUMBER: _builtins.int
     group_id: _builtins.int
     from_offset: _builtins.int
     released_ms: _builtins.int
     positions: _builtins.bool
-    reads_kafka_batches: _builtins.bool
-    reads_gaps: _builtins.bool
     uncommitted: _builtins.bool
-    reads_blocks: _builtins.bool
     seen_compacted_offset: _builtins.int
-    reads_jobs: _builtins.bool
     copy_id: _builtins.int
     holds_nothing: _builtins.bool
     reads_schedule_details: _builtins.bool
+    reads_kafka_batches: _builtins.bool
+    reads_gaps: _builtins.bool
+    reads_blocks: _builtins.bool
+    reads_jobs: _builtins.bool
     def __init__(
         self,
         *,
@@ -190,15 +190,15 @@ class ExportPartitionRequest(_message.Message):
         from_offset: _builtins.int | None = ...,
         released_ms: _builtins.int = ...,
         positions: _builtins.bool = ...,
-        reads_kafka_batches: _builtins.bool = ...,
-        reads_gaps: _builtins.bool = ...,
         uncommitted: _builtins.bool = ...,
-        reads_blocks: _builtins.bool = ...,
         seen_compacted_offset: _builtins.int = ...,
-        reads_jobs: _builtins.bool = ...,
         copy_id: _builtins.int = ...,
         holds_nothing: _builtins.bool = ...,
         reads_schedule_details: _builtins.bool = ...,
+        reads_kafka_batches: _builtins.bool = ...,
+        reads_gaps: _builtins.bool = ...,
+        reads_blocks: _builtins.bool = ...,
+        reads_jobs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_from_offset", b"_from_offset", "from_offset", b"from_offset"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
