@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
 use crate::disasters::wait_for_sync;
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, eventually, shell};
 
 const JOBS: u64 = 400;
 const JOB_BYTES: usize = 50_000;
@@ -125,54 +125,57 @@ async fn a_mirrored_queue_keeps_its_jobs_and_their_states_until_a_newer_sync_com
     assert_eq!(target.line("sub again --count 1 -o raw").ok().text(), "second\n");
 }
 
-/// Adds a run to a backup in the way that the command of 0.3.0 does.
-async fn back_up_as_older_command(source: &Cluster, location: &str) {
-    let store = Store::create(location).unwrap();
-    backup::create_without_jobs(&source.client(), &store, backup::Options::default()).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn diagnose_names_a_caller_that_copies_a_queue_with_an_older_command() {
-    let source = Cluster::start(1);
-    let location = source.user().home().join("b").display().to_string();
-    let notes = || source.line("diagnose backup --watch 0s").ok().err;
-    source.line("topic create events").ok();
-    back_up_as_older_command(&source, &location).await;
-    source.line("topic create jobs --queue").ok();
-    source.line(&format!("backup create {location}")).ok();
-    assert!(!notes().contains("before 0.4.0"), "the older command has copied no queue");
-
-    back_up_as_older_command(&source, &location).await;
-    let printed = notes();
-    assert!(printed.contains("note: the caller at 127.") && printed.contains("copied queue jobs"), "{printed}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_backup_by_an_older_command_restores_no_finished_or_cancelled_job_of_any_priority_or_delay() {
-    let source = Cluster::start(1);
-    let target = Cluster::start(1);
-    let location = source.user().home().join("b").display().to_string();
-    source.line("topic create jobs --queue").ok();
-    source.line("subscription create workers --topic jobs").ok();
-    source.line("pub jobs reminder --delay 30d").ok();
-    for options in ["", " --priority 5", " --delay 1ms"] {
-        source.line(&format!("pub jobs finished{options}")).ok();
-    }
-    source.line("sub workers --count 3").ok();
-
-    source.line("subscription delete workers --yes").ok();
-    source.line("subscription create workers --topic jobs --from unhandled").ok();
-    for options in ["", " --priority 5", " --delay 1h", " --priority 5 --delay 1h"] {
-        let published = source.line(&format!("pub jobs cancelled{options} -o json")).ok().object();
-        let id = published["message_ids"][0].as_str().unwrap();
-        source.line(&format!("message cancel {id} --subscription workers")).ok();
-    }
-    source.line("pub jobs waiting").ok();
-
-    back_up_as_older_command(&source, &location).await;
-    let printed = target.line(&format!("restore {location} --strict")).ok().err;
+/// Restores a backup that the command of 0.3.0 has made of a cluster of 0.5.0. It says only which messages are settled,
+/// and not how they ended. Never regenerate the fixture.
+///
+/// The queue `jobs` has a reminder that is due in 100 years, three finished and four cancelled messages of different
+/// priorities and delays, one that the filter of `workers` excludes, and one that waits. In the queue `orders`, the
+/// subscription `mailer` has got its dead letter back.
+fn restored_without_records() -> Cluster {
+    let cluster = Cluster::start(1);
+    let location = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-of-0.5.0-by-0.3.0");
+    let printed = cluster.run(&["restore", location, "--strict"]).ok().err;
     assert!(printed.contains("note: a command from before 0.4.0 wrote this run"), "{printed}");
-    let numbers = target.client().subscriptions().get("workers").await.unwrap().numbers();
-    assert_eq!(numbers.backlog_messages, 2, "only the reminder and the waiting job are left");
-    assert_eq!(target.line("sub workers --count 1 -o raw").ok().text(), "waiting\n");
+    cluster
+}
+
+fn backlog(cluster: &Cluster, subscription: &str) -> Value {
+    cluster.line(&format!("subscription get {subscription} -o json")).ok().object()["backlog_messages"].clone()
+}
+
+#[test]
+fn a_backup_by_an_older_command_restores_no_finished_or_cancelled_job_even_after_a_seek_to_a_snapshot() {
+    let cluster = restored_without_records();
+    assert_eq!(backlog(&cluster, "workers"), 2, "only the reminder and the waiting job are left");
+
+    let seek = "quorate subscription snapshot workers --file s; quorate subscription seek workers --to-snapshot s";
+    shell(&cluster, cluster.user().home(), seek);
+    assert_eq!(backlog(&cluster, "workers"), 2);
+    assert_eq!(cluster.line("sub workers --count 1 -o raw").ok().text(), "waiting\n");
+}
+
+#[test]
+fn a_queue_from_a_backup_by_an_older_command_knows_its_unhandled_jobs_and_records_new_ends() {
+    let cluster = restored_without_records();
+    let job = cluster.line("sub workers --count 1 -o json").ok().object();
+    let status = format!("message status {} --subscription workers -o json", job["message_id"].as_str().unwrap());
+    eventually("the job is done", || (cluster.line(&status).ok().object()["state"] == "done").then_some(()));
+    eventually("the excluded job is reported", || {
+        (partition(&cluster)["cleanup"]["unhandled"]["messages"] == 1).then_some(())
+    });
+
+    cluster.line("subscription delete workers --yes").ok();
+    cluster.line("subscription create again --topic jobs --from unhandled").ok();
+    assert_eq!(backlog(&cluster, "again"), 2, "only the reminder and the excluded job are unhandled");
+    assert_eq!(cluster.line("sub again --count 1 -o raw").ok().text(), "excluded\n");
+}
+
+#[test]
+fn a_backup_by_an_older_command_keeps_a_redrive_and_does_not_repeat_it() {
+    let cluster = restored_without_records();
+    assert_eq!([backlog(&cluster, "billing"), backlog(&cluster, "mailer")], [0, 1]);
+    assert_eq!(cluster.line("sub mailer --count 1 -o raw").ok().text(), "redriven\n");
+
+    cluster.line("subscription redrive mailer").ok();
+    assert_eq!(backlog(&cluster, "mailer"), 0);
 }

@@ -158,13 +158,7 @@ impl Symptom {
             }
             Self::Bottleneck => [refusals::reached_shares(facts), nodes::bottleneck(facts)].concat(),
             Self::Hardware => [replicas::differences(facts), tier::damaged(facts), hardware::faults(facts)].concat(),
-            Self::Backup => [
-                backups::faults(facts),
-                backups::push_secrets(facts),
-                backups::older_commands(facts),
-                backups::limited_exports(facts),
-            ]
-            .concat(),
+            Self::Backup => backups::faults(facts),
         }
     }
 }

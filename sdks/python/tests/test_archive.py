@@ -73,7 +73,7 @@ def prices(quorate_cluster: DevCluster, cluster: DevCluster) -> int:
 
 def own_blocks(admin: Client, group_id: int) -> v1.ReplacementStep.Blocks:
     """The blocks that replace the log of `prices` by the same messages."""
-    request = v1.ExportPartitionRequest(group_id=group_id, from_offset=0, reads_blocks=True, seen_compacted_offset=3)
+    request = v1.ExportPartitionRequest(group_id=group_id, from_offset=0, seen_compacted_offset=3)
     return v1.ReplacementStep.Blocks(
         blocks=[it.block for it in admin.call(request, v1.ExportPartitionResponse).batches]
     )
@@ -100,7 +100,8 @@ def test_an_export_that_holds_nothing_lets_a_queue_free_its_jobs(admin: Client) 
     admin.publish("jobs", "resize")
     group_id = newest_group(admin)
     # An export of positions holds the job for ten minutes.
-    admin.call(v1.ExportPartitionRequest(group_id=group_id, copy_id=7, positions=True), v1.ExportPartitionResponse)
+    request = v1.ExportPartitionRequest(group_id=group_id, copy_id=7, positions=True, reads_schedule_details=True)
+    admin.call(request, v1.ExportPartitionResponse)
     with admin.subscriber("workers") as deliveries:
         next(deliveries).ack()
     until(lambda: partition().cleanup.blocked_by == "export")
@@ -163,9 +164,7 @@ def test_a_finished_replacement_has_the_marks_and_the_tombstone_floor_of_its_sou
     assert (replaced.source, replaced.compacted_offset, replaced.tombstone_floor) == (marks, 2, 1)
     # A copy of this copy that began before that compaction may lack a tombstone.
     with fails("COMPACTED_PAST"):
-        admin.call(
-            v1.ExportPartitionRequest(group_id=prices, from_offset=0, reads_blocks=True), v1.ExportPartitionResponse
-        )
+        admin.call(v1.ExportPartitionRequest(group_id=prices, from_offset=0), v1.ExportPartitionResponse)
 
 
 def test_imported_offsets_are_exported_after_a_given_group_topic_and_partition(

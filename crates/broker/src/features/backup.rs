@@ -6,12 +6,10 @@ pub(crate) mod export;
 mod push_secrets;
 mod record_backup;
 mod replacement;
-mod skipped;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_model::level::IMPORT_LEVEL;
 use quorate_model::meta::catalog::ResourceChange;
 use quorate_model::meta::details::Details;
 use quorate_model::meta::encode_owners;
@@ -70,21 +68,10 @@ impl Session {
             later,
         } = map.supplement();
 
-        // A subscription is stopped if its owner has lost a permission. A backup or mirror command that doesn't set
-        // `reads_owners` copies no owners, so the subscription would deliver again in the copy. The export therefore
-        // shows it to such a command as paused.
-        for stopped in map.subscriptions.values().filter(|it| !request.reads_owners && map.any_revoked(it).is_some()) {
-            Arc::make_mut(delivery_controls.entry(stopped.id).or_default()).paused = true;
-        }
-        let hidden_push_secrets = self.hide_push_secrets(&map, &mut delivery_controls, !request.reads_passwords);
+        let hidden_push_secrets = self.hide_push_secrets(&map, &mut delivery_controls);
 
-        let cluster_map = if request.with_access && !request.reads_passwords {
-            map.without_passwords().encode_for_export(true)
-        } else {
-            map.encode_for_export(request.with_access)
-        };
         Ok(v1::ExportMetadataResponse {
-            cluster_map,
+            cluster_map: map.encode_for_export(request.with_access),
             hidden_push_secrets,
             time_ms,
             delivery_controls: Details::of(delivery_controls).export(),
@@ -101,13 +88,13 @@ impl Session {
         })
     }
 
-    /// The newest map, once the cluster has an id and a feature level with exports.
+    /// The newest map, once the cluster has an id.
     async fn exportable_map(&self, deadline: Deadline) -> Result<Arc<ClusterMap>, ApiError> {
         let soon = deadline.for_election();
         self.wait_for_cluster_id(soon).await;
         let map = self.cluster.newest_map(soon).await.ok_or_else(|| self.cluster.no_metadata_leader())?;
-        if map.id.is_none() || map.writable_level() < IMPORT_LEVEL {
-            return Err(ApiError::not_yet_supported(IMPORT_LEVEL, &map));
+        if map.id.is_none() {
+            return Err(self.cluster.no_metadata_leader());
         }
         Ok(map)
     }
@@ -198,7 +185,7 @@ impl Session {
         if is_synced && map.cleanup(partition.id.topic).is_queue && !is_planted(Bug::MirrorDropsCopy) {
             self.keep_log(&mut request, deadline).await?;
         }
-        let commands = commands::of(request, partition.id, cluster.env.wall_clock_ms(), &map)?;
+        let commands = commands::of(request, partition.id, cluster.env.wall_clock_ms())?;
         let counts: Vec<u64> = commands.iter().map(count_imported).collect();
 
         let failed = |error| cluster.route_error(error, &partition, Routing::Forward);

@@ -11,7 +11,6 @@ use quorate_storage::Storage;
 use crate::access::control::AccessControl;
 use crate::delivery::dispatch::Dispatch;
 use crate::features::diagnostics::engine::DiagnosticsEngine;
-use crate::features::diagnostics::engine::exports::RecentExports;
 use crate::features::diagnostics::engine::history::SampleHistory;
 use crate::features::diagnostics::engine::refused_clients::RefusedClients;
 use crate::features::kafka::engine::KafkaEngine;
@@ -83,7 +82,6 @@ impl Broker {
             stop_turn: StopTurn::default(),
             diagnostics: DiagnosticsEngine {
                 samples: SampleHistory::new(cluster.env.wall_clock_ms()),
-                exports: RecentExports::default(),
                 refused_clients: RefusedClients::default(),
                 diagnoses: tokio::sync::Semaphore::new(DIAGNOSES_MAX),
                 settings: settings.shown.clone(),

@@ -4,7 +4,6 @@
 
 use super::exact::mirror;
 use crate::disasters::messages;
-use crate::http::curl;
 use crate::support::{Cluster, eventually};
 use crate::teams::Teams;
 
@@ -84,19 +83,6 @@ fn a_promoted_mirror_with_other_api_keys_stops_only_the_route_whose_owner_lost_r
     });
     assert!(root("mirror promote *").err.contains("subscription b.route is paused or stopped"));
     assert_only_a_runs(|line| root(line).text());
-}
-
-#[test]
-fn an_export_for_an_older_release_shows_a_stopped_subscription_as_paused() {
-    let teams = revoked();
-    let has_controls = |query: &str| {
-        let key = format!("Authorization: Bearer {}", teams.key("admin"));
-        let exported = curl(&teams.0.node(1).client, &format!("cluster:export{query}"), &["-H", &key]);
-        assert!(exported["cluster_map_base64"].is_string(), "{exported}");
-        let controls = ["delivery_controls", "delivery_controls_base64"].map(|field| exported[field].as_str());
-        controls.into_iter().flatten().any(|controls| !controls.is_empty())
-    };
-    assert_eq!([has_controls(""), has_controls("?reads_owners=true")], [true, false]);
 }
 
 #[test]

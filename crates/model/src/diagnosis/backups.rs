@@ -1,5 +1,4 @@
-//! Findings about backups: late or incomplete ones, callers that get push secrets in them, and older commands that lose
-//! state when they write or restore one.
+//! Findings about late or incomplete backups.
 
 use std::time::Duration;
 
@@ -35,58 +34,4 @@ pub(super) fn faults(facts: &Facts) -> Vec<Finding> {
         ));
     }
     causes
-}
-
-pub(super) fn push_secrets(facts: &Facts) -> Vec<Finding> {
-    let finding = |caller: &String| {
-        Subject::Cluster.found(
-            Rule::PushSecretsExported,
-            format!(
-                "{caller} gets push secrets in backups and mirrors, although it may not change their subscriptions"
-            ),
-            "grant `owner` on those subscriptions to the callers that need the secrets, then run `quorate access \
-             restrict-push-secrets`",
-        )
-    };
-    facts.push_secret_exporters.iter().map(finding).collect()
-}
-
-pub(super) fn older_commands(facts: &Facts) -> Vec<Finding> {
-    let findings = facts.older_exporters.iter().map(|(caller, (queue, age))| {
-        Subject::Topic(queue.clone()).found(
-            Rule::OlderCopyCommand,
-            format!(
-                "{caller} copied queue {queue} {} ago with a command from before 0.4.0, so the copy lacks the record \
-                 of which jobs were handled, and how they ended",
-                duration_text(*age)
-            ),
-            "upgrade the `quorate` that runs this backup or mirror",
-        )
-    });
-    findings.collect()
-}
-
-pub(super) fn limited_exports(facts: &Facts) -> Vec<Finding> {
-    let findings = facts.limited_exports.iter().map(|((topic, reads_jobs), age)| {
-        let subject = Subject::Topic(topic.clone());
-        let cause = format!(
-            "{} ago, an export of topic {topic} couldn't mark all cancelled and skipped messages as settled",
-            duration_text(*age)
-        );
-
-        if *reads_jobs {
-            subject.found(
-                Rule::RestoreNeedsNewCommand,
-                format!("{cause}, so a `restore` from before 0.4.0 may deliver them"),
-                "restore with a command of 0.4.0 or later, into a cluster of such a version",
-            )
-        } else {
-            subject.found(
-                Rule::CopyRepeatsMessages,
-                format!("{cause}, so the copy that a command from before 0.4.0 has made may deliver them"),
-                "upgrade the `quorate` that runs the backup or mirror, and run it again",
-            )
-        }
-    });
-    findings.collect()
 }

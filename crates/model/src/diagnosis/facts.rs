@@ -82,15 +82,6 @@ pub struct Facts {
     pub tasks: Vec<super::TaskFacts>,
     /// The feature level at which an upgrade is held.
     pub held_level: Option<u32>,
-    /// The callers whose backups and mirrors contain the push secrets of subscriptions that they may not update.
-    pub push_secret_exporters: Vec<String>,
-    /// The callers that have lately exported a queue without its record of handled jobs, each with the last such queue
-    /// and the time since that export.
-    pub older_exporters: BTreeMap<String, (String, Duration)>,
-    /// For each export that couldn't mark all cancelled and skipped messages as settled, the time since then. The key
-    /// is the topic's name, and whether the exporting command is new enough to read the separate record of those
-    /// messages.
-    pub limited_exports: BTreeMap<(String, bool), Duration>,
     /// The callers that keep being refused, in a cluster that enforces access control.
     pub refused_callers: Vec<super::RefusalFacts>,
     /// The Kafka clients that a node has lately refused.

@@ -11,8 +11,6 @@ pub enum ClientRefusal {
     NotOffered,
     /// The cluster is closed, and the client has neither used SASL nor shown a certificate.
     NoCredential,
-    /// The request needs a feature level that the cluster doesn't have yet.
-    UpgradeUnfinished,
 }
 
 /// The refusals of one client for one reason.
@@ -31,7 +29,7 @@ pub struct RefusedClientFacts {
 }
 
 impl ClientRefusal {
-    const ALL: [Self; 4] = [Self::TooOld, Self::NotOffered, Self::NoCredential, Self::UpgradeUnfinished];
+    const ALL: [Self; 3] = [Self::TooOld, Self::NotOffered, Self::NoCredential];
 
     /// The name in the reports that nodes send each other.
     #[must_use]
@@ -40,7 +38,6 @@ impl ClientRefusal {
             Self::TooOld => "too_old",
             Self::NotOffered => "not_offered",
             Self::NoCredential => "no_credential",
-            Self::UpgradeUnfinished => "upgrade_unfinished",
         }
     }
 
@@ -57,7 +54,6 @@ impl ClientRefusal {
             Self::TooOld => "that version is too old",
             Self::NotOffered => "the node doesn't offer that API or version",
             Self::NoCredential => "the cluster is closed, and the client hasn't used SASL or a certificate",
-            Self::UpgradeUnfinished => "the request needs an upgrade that is held or unfinished",
         }
     }
 
@@ -66,9 +62,6 @@ impl ClientRefusal {
             Self::TooOld => "upgrade that client, or set its broker version to 2.1 or later",
             Self::NotOffered => "lower the broker version that the client is set to, or avoid that feature",
             Self::NoCredential => "set that client's security.protocol to SASL_SSL, and give it a key or a password",
-            Self::UpgradeUnfinished => {
-                "upgrade all nodes, and end a held upgrade with `quorate cluster finish-upgrade`"
-            }
         }
     }
 }

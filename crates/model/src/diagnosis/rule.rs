@@ -207,14 +207,6 @@ rules! {
     ClockOffset = "clock_offset", Warning, Some("QuorateClockWrong");
     /// The last backup lacks some partitions' newest messages.
     BackupIncomplete = "backup_incomplete", Warning, None;
-    /// Backups and mirrors get push secrets with keys that may not change them.
-    PushSecretsExported = "push_secrets_exported", Notice, None;
-    /// A `backup` or `mirror` command from before 0.4.0 has copied a queue within 25 hours.
-    OlderCopyCommand = "older_copy_command", Notice, None;
-    /// An older command's copy of the last 25 hours may deliver cancelled or finished messages.
-    CopyRepeatsMessages = "copy_repeats_messages", Notice, None;
-    /// A `restore` from before 0.4.0 may deliver cancelled or finished messages of a recent backup.
-    RestoreNeedsNewCommand = "restore_needs_new_command", Notice, None;
     /// No backup has been complete within the set time.
     BackupLate = "backup_late", Warning, Some("QuorateBackupLate");
 }

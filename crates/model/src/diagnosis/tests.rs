@@ -29,7 +29,7 @@ fn a_backlog_is_explained_by_what_its_consumers_do() {
     assert_eq!(backlog(SubscriptionFacts { subscribers: 1, rate_limit: Some(5), ..old_backlog() }), ["rate_limited"]);
     assert_eq!(backlog(SubscriptionFacts { open_breakers: 1, ..SubscriptionFacts::default() }), ["breaker_open"]);
     assert_eq!(backlog(SubscriptionFacts { open_breakers: 1, is_paused: true, ..old_backlog() }), ["paused"]);
-    // Older nodes report no age for messages with a priority.
+    // The age of a backlog isn't always known.
     assert_eq!(backlog(SubscriptionFacts { oldest: None, ..old_backlog() }), ["no_subscriber"]);
     assert!(backlog(SubscriptionFacts { oldest: None, is_active: true, ..old_backlog() }).is_empty());
 }

@@ -16,7 +16,6 @@ mod invariants;
 mod outcomes;
 mod redrive;
 mod settled;
-mod skip_settler;
 mod snapshot;
 mod state;
 mod unmatched;
@@ -39,7 +38,6 @@ pub use outcomes::{Outcomes, OutcomesBySubscription};
 pub use quorate_types::position::{Lane, LanePosition, Position};
 pub use redrive::{MessageRedrives, Redrive, RedriveLog, RedriveMessage};
 pub use settled::Settled;
-pub use skip_settler::{SkipSettler, TooManyIntervals};
 pub use snapshot::{Snapshot, SubscriptionSnapshot};
 pub use unmatched::{Unmatched, UnmatchedRange};
 

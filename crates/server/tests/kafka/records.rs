@@ -114,7 +114,7 @@ fn native_batches(topic_id: u64, batches: impl IntoIterator<Item = (u64, Bytes)>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn older_readers_and_backups_get_a_large_kafka_batch_split_into_native_batches() {
+async fn a_large_kafka_batch_is_split_into_native_batches_for_readers_and_stays_whole_in_an_export() {
     let (cluster, address, mut client) = one_node(&[]).await;
     let topic_id = create(&address, "orders", 1).await.topic_id;
     led_topic(&cluster, "orders").await;
@@ -126,16 +126,13 @@ async fn older_readers_and_backups_get_a_large_kafka_batch_split_into_native_bat
     let map = archive.export_metadata(v1::ExportMetadataRequest::default()).await.unwrap().into_inner().cluster_map;
     let map = quorate_model::ClusterMap::decode(&map).unwrap();
     let group_id = map.topic_by_id(TopicId::new(topic_id)).unwrap().partitions[0].group.get();
-    let mut export = async |from, reads_kafka_batches| {
-        let request =
-            v1::ExportPartitionRequest { group_id, from_offset: Some(from), reads_kafka_batches, ..Default::default() };
+    let mut export = async |from| {
+        let request = v1::ExportPartitionRequest { group_id, from_offset: Some(from), ..Default::default() };
         let page = archive.export_partition(request).await.unwrap().into_inner();
         page.batches.into_iter().map(|it| (it.base_offset, it.batch)).collect::<Vec<_>>()
     };
-    assert_eq!(native_batches(topic_id, export(0, false).await), [(0, 10_000), (10_000, 10_000), (20_000, 5_000)]);
-    assert_eq!(native_batches(topic_id, export(20_000, false).await), [(20_000, 5_000)]);
     for from in [0, 20_000] {
-        let [(base_offset, bytes)] = export(from, true).await.try_into().unwrap();
+        let [(base_offset, bytes)] = export(from).await.try_into().unwrap();
         let header = *RecordBatch::trusted(bytes).unwrap().header();
         assert_eq!((base_offset, header.is_kafka, u64::from(header.count)), (from, true, 25_000 - from));
     }
@@ -151,6 +148,7 @@ async fn older_readers_and_backups_get_a_large_kafka_batch_split_into_native_bat
         };
         native_batches(topic_id, responses.try_collect::<Vec<_>>().await.unwrap().into_iter().filter_map(batch))
     };
+    assert_eq!(read(0).await, [(0, 10_000), (10_000, 10_000), (20_000, 5_000)]);
     assert_eq!(read(15_000).await, [(10_000, 10_000), (20_000, 5_000)]);
     let id = quorate_model::MessageId::new(PartitionId::new(TopicId::new(topic_id), 0), quorate_model::Offset::new(2));
     let mut messages = v1::message_service_client::MessageServiceClient::new(nodes::channel(&address).await);

@@ -85,8 +85,6 @@ const fn saved(bug: &'static str, sequence: &'static str) -> Row {
 
 /// In these seeds retention removes the head of the log, so that nodes come back through snapshots.
 const WITH_RETENTION: &[u64] = &[3, 6, 9, 12, 15];
-/// In these seeds nodes begin with an older version.
-const OLDER: &[u64] = &[3_000_001, 3_000_002, 3_000_004];
 /// In these seeds the cluster is closed.
 const CLOSED: &[u64] =
     &[5_000_001, 5_000_003, 5_000_004, 5_000_006, 5_000_007, 5_000_009, 5_000_010, 5_000_012, 5_000_013];
@@ -319,13 +317,6 @@ const ROWS: &[Row] = &[
         "purge-before-checkpoint",
         simulation(WITH_RETENTION, &["--workload", "log", "--faults", "crash,power", "--seconds", "40"]),
         "replicas:",
-        60,
-    ),
-    row(
-        "level-not-asked",
-        simulation(OLDER, &["--workload", "log", "--faults", "restart", "--seconds", "20"]),
-        // Older nodes are refused at once, which leaves no majority.
-        "unending:",
         60,
     ),
     row(

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::RaftGroup;
-use quorate_model::level::{ENDS_LEVEL, JOBS_LEVEL};
 use quorate_model::limits::POSITIONS_BYTES_MAX;
 use quorate_model::meta::cleanup::Cleanup;
 use quorate_model::partition::subscription::{Lane, LanePosition};
@@ -20,7 +19,7 @@ use quorate_model::{ClusterMap, Executed, Offset, PartitionMachine, Reason, Reco
 use quorate_proto::internal::FetchExportRequest;
 use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch, ExportedRange, SourceMarks};
 
-use super::{partition_of, skipped};
+use super::partition_of;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::OUTGOING_CONFIRM_PAUSE;
@@ -47,16 +46,19 @@ pub(crate) async fn export(
     if request.positions && request.from_offset.is_some() {
         return Err(ApiError::invalid(Reason::InvalidArgument, "positions", &true, "false together with from_offset"));
     }
+    // Every backup and mirror reads positions, so this stops an old command before it makes an incomplete copy.
+    if request.positions && !request.reads_schedule_details {
+        let text = "reads_schedule_details: expected true with positions; this cluster needs the `quorate` command of \
+                    0.5.0 or later for backups, restores and mirrors";
+        return Err(ApiError::new(Reason::InvalidArgument, text).with("field", &"reads_schedule_details"));
+    }
+
     let partition = partition_of(&session.cluster, request.group_id).await?;
     session.check_audit(&partition.topic)?;
     if let Some(connection) = session.connection.as_ref().filter(|_| request.copy_id == 0) {
         request.copy_id = session.cluster.node.get().rotate_right(16) ^ connection.number();
     }
-    // This is noted before the request is forwarded, because only the node that the caller has reached knows who the
-    // caller is.
-    if request.positions && !request.reads_jobs && !session.caller.is_system {
-        note_older_caller(session, partition.id.topic);
-    }
+
     let ask = |leader| async {
         match leader {
             Leader::Local(group) => Exporter { group, label: partition.label() }.run(session, request, deadline).await,
@@ -72,22 +74,6 @@ pub(crate) async fn export(
         session.cluster.metrics.topic_exported(partition.topic.as_str(), super::count_messages(&page.batches));
     }
     Ok(page)
-}
-
-/// Notes a caller of an older version that copies a queue, so that `diagnose` can name it. Its copy lacks the record of
-/// handled jobs.
-fn note_older_caller(session: &Session, topic: TopicId) {
-    let map = session.cluster.map.current();
-    if map.writable_level() < JOBS_LEVEL || !map.cleanup(topic).is_queue {
-        return;
-    }
-
-    let caller = match (session.caller.identity(&map), session.caller.address) {
-        (Some(identity), _) => identity.to_string(),
-        (None, Some(address)) => format!("the caller at {address}"),
-        (None, None) => "an unknown caller".to_owned(),
-    };
-    session.broker.diagnostics.exports.note_older(caller, topic);
 }
 
 /// A response with the offsets and the counters of a partition. It has the ranges of open Kafka transactions only with
@@ -194,14 +180,10 @@ impl Exporter {
         page.time_ms = session.cluster.env.wall_clock_ms();
 
         if request.positions {
-            // An incremental copy can miss deletions even if it reads no batches, so the positions are refused too. A
-            // released mirror then leaves out just this topic. If only the batches were refused, all its topics would
-            // wait.
-            self.check_rewrites(Offset::new(u64::MAX), request)?;
             let needed = status.needed_offset(&self.group);
             self.hold(session, request, cleanup, needed, POSITIONS_HOLD);
             page.unsettled_offset = self.group.look(|it| first_unsettled(it, &map)).flatten().map(Offset::get);
-            page.positions = self.positions(session, request, deadline).await?;
+            page.positions = self.positions(session, deadline).await?;
             (page.compacting_offset, page.verified_offset) = self.group.look(compaction_ends).unwrap_or_default();
             let destinations = self.group.look(|it| it.transaction_destinations().map(TopicId::get).collect());
             page.transaction_topic_ids = destinations.unwrap_or_default();
@@ -219,7 +201,7 @@ impl Exporter {
         &self,
         page: &mut ExportPartitionResponse,
         session: &Session,
-        mut request: ExportPartitionRequest,
+        request: ExportPartitionRequest,
         cleanup: Cleanup,
         from: u64,
     ) -> Result<(), ApiError> {
@@ -233,19 +215,6 @@ impl Exporter {
         let next = page.batches.last().map_or(from, end_of);
         if next >= page.end_offset {
             self.hold(session, request, cleanup, Offset::new(next), END_HOLD);
-        }
-
-        if !request.reads_blocks {
-            let holds = &session.cluster.cleanup.holds;
-            let group = self.group.id();
-            // A backup or mirror command of 0.2.0 doesn't say which compacted offset it has seen, nor whether it
-            // continues a first copy or an earlier run. So the leader remembers that offset from page to page.
-            let is_first = from <= page.log_start_offset;
-            let seen = holds.seen_compacted(group, Offset::new(from)).unwrap_or_default();
-            request.seen_compacted_offset = if is_first { page.compacted_offset } else { seen.get() };
-            if request.seen_compacted_offset > next {
-                holds.note_page(group, Offset::new(next), Offset::new(request.seen_compacted_offset));
-            }
         }
 
         // A rewrite may have finished during the read.
@@ -262,18 +231,13 @@ impl Exporter {
         }
     }
 
-    /// Refuses a caller whose copy would be wrong after a rewrite: it would keep erased data, or miss tombstones that a
-    /// compaction has removed. Returns the compacted offset.
+    /// Refuses a caller whose copy would miss tombstones that a compaction has removed. Returns the compacted offset.
     fn check_rewrites(&self, from: Offset, request: ExportPartitionRequest) -> Result<Offset, ApiError> {
         let looked = self.group.look(|machine| {
             let rewrites = machine.rewrites();
-            (rewrites.compacted_offset(), rewrites.tombstone_floor(), rewrites.freeing_rounds)
+            (rewrites.compacted_offset(), rewrites.tombstone_floor())
         });
-        let (compacted, floor, freeing_rounds) = looked.unwrap_or_default();
-        if !request.reads_blocks && freeing_rounds > 1 {
-            let text = format!("{} was erased; copying it needs version 0.3 of this command", self.label);
-            return Err(ApiError::new(Reason::CompactedPast, text));
-        }
+        let (compacted, floor) = looked.unwrap_or_default();
         if from.max(Offset::new(request.seen_compacted_offset)) < floor {
             return Err(ApiError::compacted_past(&self.label, from, floor));
         }
@@ -282,35 +246,15 @@ impl Exporter {
 
     /// Encodes the partition's positions and pending transactions. Waits briefly until its outbox entries and dead
     /// letters are sent.
-    async fn positions(
-        &self,
-        session: &Session,
-        request: ExportPartitionRequest,
-        deadline: Deadline,
-    ) -> Result<Bytes, ApiError> {
-        let with_jobs = request.reads_jobs;
-        let halfway = deadline.within(deadline.remaining() / 2);
-        let until = halfway.within(SENDING_TIME);
+    async fn positions(&self, session: &Session, deadline: Deadline) -> Result<Bytes, ApiError> {
+        let until = deadline.within(SENDING_TIME.min(deadline.remaining() / 2));
         let map = session.cluster.map.current();
-        let has_ends = map.writable_level() >= ENDS_LEVEL;
-        let filter_of = |id| map.subscription_by_id(id).filter(|_| has_ends).map(|info| map.filter_version(info));
+        let filter_of = |id| map.subscription_by_id(id).map(|info| map.filter_version(info));
         let positions = self.group.look(|machine| machine.positions_with(filter_of));
         let mut positions = positions.ok_or_else(ApiError::unexpected_reply)?;
 
-        if !skipped::settle(&self.group, &mut positions, with_jobs, halfway).await {
-            let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
-            session.broker.diagnostics.exports.note_limited(partition.topic, with_jobs);
-        }
-
         while self.group.look(|now| !now.is_importing() && positions.drop_sent(now)) == Some(true) && !until.expired() {
             tokio::time::sleep(OUTGOING_CONFIRM_PAUSE).await;
-        }
-
-        if !with_jobs {
-            positions.take_jobs();
-        }
-        if !(with_jobs && request.reads_schedule_details) {
-            positions.schedule_details.clear();
         }
 
         let encoded = positions.encode();

@@ -1,15 +1,13 @@
 //! Turns the steps with which a mirror or a restore replaces a log into log entries (docs/design/copies.md).
 
 use bytes::Bytes;
-use quorate_model::level::REWRITE_KINDS_LEVEL;
 use quorate_model::limits::{DELETED_RANGES_MAX, IMPORT_BLOCKS_MAX};
 use quorate_model::partition::block::Block;
 use quorate_model::partition::rewrite::{CleanupStep, Replaced, RewriteKindStep, SourceMarks};
-use quorate_model::{ClusterMap, Offset, PartitionCommand, PartitionId, PartitionMachine, Reason};
+use quorate_model::{Offset, PartitionCommand, PartitionId, PartitionMachine, Reason};
 use quorate_proto::v1;
 use quorate_proto::v1::replacement_step::{Blocks, Finish, Step};
 
-use super::commands::require_level;
 use super::malformed;
 use crate::platform::error::ApiError;
 
@@ -33,9 +31,7 @@ pub(super) fn commands(
     v1::ReplacementStep { generation, step }: v1::ReplacementStep,
     partition: PartitionId,
     time_ms: u64,
-    map: &ClusterMap,
 ) -> Result<Vec<PartitionCommand>, ApiError> {
-    require_level(REWRITE_KINDS_LEVEL, map)?;
     let too_many = |field, count: usize, limit: usize| {
         Err(ApiError::invalid(Reason::InvalidArgument, field, &count, &format!("at most {limit}")))
     };

@@ -1,6 +1,5 @@
 //! The state that a node keeps for diagnostics.
 
-pub(crate) mod exports;
 pub(crate) mod history;
 pub(crate) mod refused_clients;
 
@@ -8,14 +7,12 @@ use std::collections::BTreeMap;
 
 use tokio::sync::Semaphore;
 
-use self::exports::RecentExports;
 use self::history::SampleHistory;
 use self::refused_clients::RefusedClients;
 
 /// The figures and settings that this node reports besides its metrics.
 pub(crate) struct DiagnosticsEngine {
     pub(crate) samples: SampleHistory,
-    pub(crate) exports: RecentExports,
     pub(crate) refused_clients: RefusedClients,
     /// Limits the concurrent `Diagnose` calls of callers without `cluster.get`.
     pub(crate) diagnoses: Semaphore,

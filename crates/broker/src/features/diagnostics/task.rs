@@ -106,12 +106,12 @@ async fn take_sample(broker: &Broker, sampler: &mut Sampler) -> Next {
 
     broker.cluster.metrics.forget_deleted_topics(&broker.cluster.map.current());
     sample_disk(broker, time_ms);
-    let filtered = now.add_losses(previous.as_ref(), &broker.cluster, backlogs);
+    now.add_losses(previous.as_ref(), &broker.cluster, backlogs);
     if let Some(previous) = previous.as_ref() {
         backlogs.count(broker, &now).await;
         activity.add(time_ms, now.since(previous, &broker.cluster, backlogs));
     }
-    losses::send(&broker.cluster, &filtered).await;
+    losses::send(&broker.cluster).await;
 
     // Counters that were read before the first cluster map arrived are dropped. Compared with them, every topic would
     // look new, and all its messages would count as just published.
@@ -171,11 +171,9 @@ impl Counters {
         Self { read_at: Instant::now(), map, end_offsets, settled, lost, routed, appends }
     }
 
-    /// Records the messages that subscriptions have lost to retention since the previous sample. Returns the pairs with
-    /// a new loss whose subscription has a filter.
-    fn add_losses(&self, earlier: Option<&Self>, cluster: &Cluster, backlogs: &Backlogs) -> Vec<Pair> {
+    /// Records the messages that subscriptions have lost to retention since the previous sample.
+    fn add_losses(&self, earlier: Option<&Self>, cluster: &Cluster, backlogs: &Backlogs) {
         let losses = &cluster.forecasts.losses;
-        let mut filtered = Vec::new();
         for (pair, lost) in self.lost.iter().filter(|(_, lost)| **lost > 0) {
             let subscription = self.map.subscription_by_id(pair.1);
             let is_new = subscription.is_some_and(|it| it.created_ms + 3 * SAMPLE_MS > cluster.env.wall_clock_ms());
@@ -189,11 +187,9 @@ impl Counters {
                 // The previous leader may have reported these messages to this node already. The minimum keeps the
                 // recent losses from exceeding the total.
                 losses.set(*pair, losses.recent(pair).saturating_add(lost - before).min(*lost), retention);
-                filtered.extend(has_filter.then_some(*pair));
             }
         }
         losses.expire(|(group, _)| cluster.retention_of(*group));
-        filtered
     }
 
     /// Computes the rates between the `earlier` counters and these, for the partitions that this node leads.

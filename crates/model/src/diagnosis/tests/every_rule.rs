@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::diagnosis::{
-    Facts, Finding, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, Rule, Severity, SubscriptionFacts,
-    Symptom, TierFacts, UncommittedFacts, stopped,
+    Facts, Finding, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, Rule, SubscriptionFacts, Symptom,
+    TierFacts, UncommittedFacts, stopped,
 };
 use crate::forecast::Forecast;
 use crate::ids::NodeId;
@@ -157,10 +157,6 @@ fn provoke(rule: Rule) -> Option<Facts> {
         Rule::BackupIncomplete => {
             metrics("backup_age_seconds 1; backup_alert_after_seconds 2; backup_incomplete_partitions 1")
         }
-        Rule::PushSecretsExported => with(|it| it.push_secret_exporters.push("key:copier".to_owned())),
-        Rule::OlderCopyCommand => with(|it| it.older_exporters.insert("key:copier".to_owned(), (name(), OLD))),
-        Rule::CopyRepeatsMessages => with(|it| it.limited_exports.insert((name(), false), OLD)),
-        Rule::RestoreNeedsNewCommand => with(|it| it.limited_exports.insert((name(), true), OLD)),
         Rule::TaskFailing | Rule::TaskPanicked => with(|it| {
             it.tasks.push(crate::diagnosis::TaskFacts {
                 node: it.nodes[0].id,
@@ -200,13 +196,6 @@ fn each_rule_is_found_alone_and_a_healthy_cluster_has_no_finding() {
         rules.dedup();
         rules.retain(|other| (rule, *other) != (Rule::CommitUnknown, Rule::PublishFailed));
         assert_eq!(rules, [rule]);
-    }
-}
-
-#[test]
-fn findings_about_older_copy_commands_are_notices_and_so_change_no_exit_code() {
-    for rule in [Rule::OlderCopyCommand, Rule::CopyRepeatsMessages, Rule::RestoreNeedsNewCommand] {
-        assert_eq!(rule.info().severity, Severity::Notice, "{rule:?}");
     }
 }
 

@@ -1,35 +1,27 @@
-//! Compaction and erasure of a log with Kafka transactions, and what the backup and mirror commands of earlier releases
-//! read from such a log.
+//! Compaction and erasure of a log with Kafka transactions, and the export of such a log.
 
-use quorate_model::RecordBatch;
+use quorate_model::partition::block::Block;
 use quorate_proto::v1;
 use quorate_proto::v1::archive_service_client::ArchiveServiceClient;
 
 use super::{Writer, await_read, one_node, read};
 use crate::nodes::{self, channel, eventually};
 
-/// Exports the topic as the backup command of an earlier release does. Returns the first offset of each batch, or the
-/// reason why the export is refused.
-async fn exported(address: &str) -> Result<Vec<u64>, String> {
+/// Exports the topic, whose log must be rewritten up to its last record. Returns the first offset of each batch.
+async fn exported(address: &str) -> Vec<u64> {
     let mut archive = ArchiveServiceClient::new(channel(address).await);
     let map = archive.export_metadata(v1::ExportMetadataRequest::default()).await.unwrap().into_inner().cluster_map;
     let group_id = quorate_model::ClusterMap::decode(&map).unwrap().topic("orders").unwrap().partitions[0].group.get();
-    let cut = v1::ExportPartitionRequest { group_id, positions: true, ..Default::default() };
-    archive.export_partition(cut).await.map_err(|status| format!("positions: {}", nodes::refusal(&status).1))?;
-    let mut offsets = Vec::new();
-    let mut next = 0;
-    loop {
-        let request = v1::ExportPartitionRequest { group_id, from_offset: Some(next), ..Default::default() };
-        let page = archive.export_partition(request).await.map_err(|status| nodes::refusal(&status).1)?.into_inner();
-        let Some(last) = page.batches.last() else { return Ok(offsets) };
-        next = last.base_offset + u64::from(RecordBatch::trusted(last.batch.clone()).unwrap().header().count);
-        assert!(page.batches.iter().all(|it| it.block.is_empty() && it.gap_offsets == 0));
-        offsets.extend(page.batches.iter().map(|it| it.base_offset));
-    }
+    let request = v1::ExportPartitionRequest { group_id, from_offset: Some(0), ..Default::default() };
+    let page = archive.export_partition(request).await.unwrap().into_inner();
+
+    let blocks = page.batches.iter().filter(|exported| exported.gap_offsets == 0);
+    let batches = blocks.flat_map(|exported| Block::decode(&exported.block).unwrap().batches().unwrap());
+    batches.map(|batch| batch.base_offset.get()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_aborted_record_replaces_no_value_and_old_backups_get_a_placeholder() {
+async fn an_aborted_record_replaces_no_value_and_is_in_no_export() {
     let (cluster, address, mut client) = one_node(&["orders"]).await;
     let mut writer = Writer::start(&mut client, "app", 60_000, true).await;
     for (value, commits) in [("a=1", true), ("b=1", true), ("a=2", false), ("b=2", true)] {
@@ -49,12 +41,11 @@ async fn an_aborted_record_replaces_no_value_and_old_backups_get_a_placeholder()
         .await;
     };
 
-    // The erasure removes only the aborted record, at offset 2. The backup command of an earlier release gets a
-    // placeholder record at that offset.
+    // The erasure removes only the aborted record, at offset 2.
     nodes::clusters(&address).await.erase_cluster(v1::EraseClusterRequest::default()).await.unwrap();
     let group = cluster.nodes[&1].groups().get(quorate_model::GroupId::new(1)).unwrap();
     eventually("the log is rewritten", async || (group.generation() > 0).then_some(())).await;
-    assert_eq!(exported(&address).await, Ok(vec![0, 1, 2, 3]));
+    assert_eq!(exported(&address).await, [0, 1, 3]);
 
     writer.write(&mut client, "orders", "a=3").await.unwrap();
     writer.end(&mut client, false).await.unwrap();
@@ -63,8 +54,7 @@ async fn an_aborted_record_replaces_no_value_and_old_backups_get_a_placeholder()
     topics.compact_topic(v1::CompactTopicRequest { name: name() }).await.unwrap();
     rewritten(2).await;
     assert_eq!(read(&address, "orders").await, ["0:a=1", "3:b=2"], "the compaction is wrong");
-    let offsets = exported(&address).await.unwrap();
-    assert!(offsets.starts_with(&[0, 1]) && offsets.contains(&3), "{offsets:?}");
+    assert_eq!(exported(&address).await, [0, 3]);
     cluster.stop().await;
 }
 

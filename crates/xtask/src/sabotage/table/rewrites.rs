@@ -86,7 +86,6 @@ pub(super) const ROWS: &[Row] = &[
     reference("default-start-is-latest", "FAILED: the backlog is too low"),
     reference("removal-uncounted", "FAILED: the count of removed unhandled jobs is too low"),
     saved("record-assumes-handled", "record-takes-skipped-jobs-as-handled"),
-    saved("export-leaves-skipped-open", "older-backup-repeats-jobs"),
     saved("lane-filters-unevaluated", "excluded-scheduled-jobs-count-as-owed"),
     saved("share-start-is-position", "share-start-passes-open-jobs"),
     saved("letters-not-reopened", "removed-policy-strands-letters"),

@@ -1,11 +1,10 @@
-//! Reads a page of a partition's batches for an export, in a form that the caller's version can import.
+//! Reads a page of a partition's batches for an export.
 
 use std::ops::Range;
 
 use quorate_consensus::Piece;
-use quorate_model::limits::{BATCH_RECORDS_MAX, IMPORT_BATCHES_MAX, IMPORT_BYTES};
+use quorate_model::limits::{IMPORT_BATCHES_MAX, IMPORT_BYTES};
 use quorate_model::partition::block::Block;
-use quorate_model::partition::gaps;
 use quorate_model::partition::kafka_transactions::placeholder;
 use quorate_model::{Offset, PartitionMachine, Reason, RecordBatch};
 use quorate_proto::v1::{ExportPartitionRequest, ExportedBatch};
@@ -33,6 +32,15 @@ impl Page {
         self.batches.push(batch);
     }
 
+    /// Adds a gap, unless it is empty or the page is full.
+    fn push_gap(&mut self, gap: Range<Offset>, released_ms: u64) {
+        if !gap.is_empty() && !self.is_full() {
+            let base_offset = gap.start.get();
+            let gap_offsets = gap.end.get() - base_offset;
+            self.push(ExportedBatch { base_offset, gap_offsets, released_ms, ..ExportedBatch::default() });
+        }
+    }
+
     fn is_full(&self) -> bool {
         self.bytes >= IMPORT_BYTES || self.batches.len() >= IMPORT_BATCHES_MAX
     }
@@ -50,16 +58,11 @@ impl Exporter {
         while !page.is_full() {
             let piece = self.group.read_piece(from, STEP_BYTES).await;
             let (step, end) = match piece.map_err(|error| ApiError::from_read(error, &self.label))? {
-                Piece::Block(block) if request.reads_blocks => {
+                Piece::Block(block) => {
                     let end = block.summary.offsets.end;
                     page.push(ExportedBatch { released_ms, ..self.exported_block(block, from)? });
                     from = end;
                     continue;
-                }
-                Piece::Block(block) => {
-                    let batches = block.batches().map_err(|error| corrupt(from, &error.to_string()))?;
-                    let rest = batches.iter().filter(|copy| copy.offsets().end > from);
-                    (rest.map(StoredBatch::from).collect(), block.summary.offsets.end)
                 }
                 Piece::Gap(gap) => (Vec::new(), gap.end),
                 Piece::Batches(mut step) => {
@@ -73,22 +76,21 @@ impl Exporter {
             };
 
             for stored in self.without_aborted(step, from).await? {
-                self.add_gap(&mut page, from..stored.base_offset, released_ms, request.reads_gaps)?;
+                page.push_gap(from..stored.base_offset, released_ms);
                 released_ms = self.released_before(&stored, released_ms).await?;
                 let first = std::mem::replace(&mut from, stored.end_offset());
-                for part in self.readable(stored, first, request.reads_kafka_batches).await? {
-                    if page.is_full() {
-                        return Ok(page.batches);
-                    }
-                    let StoredBatch { base_offset, batch, appended_ms, .. } = part;
-                    let base_offset = base_offset.get();
-                    let (batch, publishers) = RecordBatch::split_stored(batch);
-                    let times = ExportedBatch { appended_ms, released_ms, ..ExportedBatch::default() };
-                    page.push(ExportedBatch { base_offset, batch, publishers, ..times });
+                if page.is_full() {
+                    return Ok(page.batches);
                 }
+
+                let StoredBatch { base_offset, batch, appended_ms, .. } = self.rest_of_batch(stored, first).await?;
+                let base_offset = base_offset.get();
+                let (batch, publishers) = RecordBatch::split_stored(batch);
+                let times = ExportedBatch { appended_ms, released_ms, ..ExportedBatch::default() };
+                page.push(ExportedBatch { base_offset, batch, publishers, ..times });
             }
 
-            self.add_gap(&mut page, from..end, released_ms, request.reads_gaps)?;
+            page.push_gap(from..end, released_ms);
             from = end;
         }
         Ok(page.batches)
@@ -107,52 +109,17 @@ impl Exporter {
         Ok(ExportedBatch { base_offset, block_offsets, block: block.encode(), ..ExportedBatch::default() })
     }
 
-    /// Adds a gap to a page. A caller that doesn't read gaps gets placeholders, until the page is full.
-    fn add_gap(&self, page: &mut Page, gap: Range<Offset>, released_ms: u64, reads_gaps: bool) -> Result<(), ApiError> {
-        if gap.is_empty() || page.is_full() {
-            return Ok(());
+    /// Cuts the records before `from` off a Kafka batch. A copy that holds such a batch in several parts may end
+    /// between them, and its next page must begin exactly there.
+    async fn rest_of_batch(&self, stored: StoredBatch, from: Offset) -> Result<StoredBatch, ApiError> {
+        if from <= stored.base_offset || !RecordBatch::holds_kafka(&stored.batch) {
+            return Ok(stored);
         }
-        let start = gap.start.get();
-        let end = gap.end.get();
-        let at = |base_offset| ExportedBatch { base_offset, released_ms, ..ExportedBatch::default() };
-        if reads_gaps {
-            page.push(ExportedBatch { gap_offsets: end - start, ..at(start) });
-            return Ok(());
-        }
-        let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
-        let build =
-            |count| gaps::placeholder::batch(partition, "export".to_owned(), count).map(|it| it.bytes().clone());
-        let first = build(end - start)?;
-        for base_offset in (start..end).step_by(BATCH_RECORDS_MAX) {
-            let count = end - base_offset;
-            let batch = if count >= BATCH_RECORDS_MAX as u64 { first.clone() } else { build(count)? };
-            page.push(ExportedBatch { batch, ..at(base_offset) });
-            if page.is_full() {
-                break;
-            }
-        }
-        Ok(())
-    }
 
-    /// Converts a Kafka batch to batches of version 1, unless the caller `reads_kafka`. A page can end between the
-    /// converted batches, so the records before `from` are cut off: the next page must begin exactly there.
-    async fn readable(
-        &self,
-        stored: StoredBatch,
-        from: Offset,
-        reads_kafka: bool,
-    ) -> Result<Vec<StoredBatch>, ApiError> {
-        if !RecordBatch::holds_kafka(&stored.batch) || (reads_kafka && from <= stored.base_offset) {
-            return Ok(vec![stored]);
-        }
         pace_decompression(RecordBatch::trusted(stored.batch.clone())?.header()).await;
         let partition = self.group.look(PartitionMachine::partition).ok_or_else(ApiError::unexpected_reply)?;
-        let mut rest = stored;
-        if from > rest.base_offset {
-            let slices = batch_parts::slices(&rest, partition, std::slice::from_ref(&(from..rest.end_offset())))?;
-            rest = slices.into_iter().next().ok_or_else(ApiError::unexpected_reply)?;
-        }
-        if reads_kafka { Ok(vec![rest]) } else { batch_parts::native(&rest, partition) }
+        let slices = batch_parts::slices(&stored, partition, std::slice::from_ref(&(from..stored.end_offset())))?;
+        slices.into_iter().next().ok_or_else(ApiError::unexpected_reply)
     }
 
     /// Replaces the batches of aborted Kafka transactions by placeholders. Drops the placeholders that end before

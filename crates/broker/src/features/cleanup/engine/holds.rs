@@ -4,7 +4,7 @@
 //! A hold keeps a queue from freeing the messages that a backup or a mirror (a *copy*) still has to read. Holds are
 //! only in the leader's memory and expire, so the copy itself checks whether it has missed messages.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -15,18 +15,12 @@ use tokio::time::Instant;
 /// The most holds of one partition. Beyond that number, the hold that would end first is dropped.
 const HOLDS_MAX: usize = 16;
 
-/// The most exported pages that a node remembers for the backup and mirror commands of version 0.2.0.
-const PAGES_MAX: usize = 4_096;
-
 /// For the id of each copy, the first offset that it holds, and the time at which the hold ends.
 type Holds = BTreeMap<u64, (Offset, Instant)>;
 
 #[derive(Default)]
 pub(crate) struct ExportHolds {
     holds: Mutex<BTreeMap<GroupId, Holds>>,
-    /// The recently exported pages: each has its partition, the offset at which it has ended, and the partition's
-    /// compacted offset when its copy began.
-    pages: Mutex<VecDeque<(GroupId, Offset, Offset)>>,
 }
 
 impl ExportHolds {
@@ -56,21 +50,5 @@ impl ExportHolds {
             holds.retain(|_, (_, until)| *until > now);
             !holds.is_empty()
         });
-    }
-
-    /// Remembers an exported page for a backup or mirror command of version 0.2.0. Its next request won't say which
-    /// compacted offset it has seen, so the leader finds that by the offset at which the page has ended.
-    pub(crate) fn note_page(&self, group: GroupId, end: Offset, compacted: Offset) {
-        let mut pages = self.pages.lock();
-        pages.retain(|(other, other_end, _)| (*other, *other_end) != (group, end));
-        if pages.len() >= PAGES_MAX {
-            pages.pop_front();
-        }
-        pages.push_back((group, end, compacted));
-    }
-
-    /// The compacted offset at the beginning of the copy whose last page has ended at `from`.
-    pub(crate) fn seen_compacted(&self, group: GroupId, from: Offset) -> Option<Offset> {
-        self.pages.lock().iter().find(|(other, end, _)| (*other, *end) == (group, from)).map(|(.., seen)| *seen)
     }
 }

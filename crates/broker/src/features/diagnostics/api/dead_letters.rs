@@ -1,5 +1,5 @@
 //! Finds the dead-letter policies that can lose dead letters (their topic is compacted) or send them in a circle. The
-//! broker accepts such policies, because release 0.3.0 did, so only `quorate diagnose` reports them.
+//! broker refuses new ones, but stored or copied policies may have these risks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

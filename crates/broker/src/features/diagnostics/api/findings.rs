@@ -13,7 +13,7 @@ use quorate_model::diagnosis::{
 use quorate_model::meta::owned::{OwnedKind, OwnedResource};
 use quorate_model::meta::schedules::Timing;
 use quorate_model::partition::subscription::deliver::DeliveryLimit;
-use quorate_model::{ClusterMap, NodeId, SubscriptionInfo, SubscriptionName, TopicId, TopicState};
+use quorate_model::{ClusterMap, NodeId, SubscriptionInfo, SubscriptionName, TopicState};
 use quorate_proto::internal::FetchSummariesRequest;
 use quorate_proto::v1;
 
@@ -90,9 +90,6 @@ impl Session {
         self.add_reported_facts(&mut facts, &map, &reports, with_metrics);
         facts.subscriptions = subscriptions.iter().map(|it| subscription_facts(&map, it, &reports)).collect();
         super::dead_letters::add_risks(&mut facts, &map, &subscriptions);
-        if is_whole && self.may(Permission::AccessGet, "") {
-            facts.push_secret_exporters = map.push_secret_exporters().iter().map(ToString::to_string).collect();
-        }
 
         let found = self.findings_from(&facts, &map, &subscriptions);
         Ok(v1::DiagnoseResponse { missing_node_ids: reports.answers.missing, ..response(found) })
@@ -116,7 +113,6 @@ impl Session {
 
         // The nodes report refused clients only with their metrics, so only to a caller with `cluster.get`.
         facts.refused_clients = super::kafka_clients::refused_client_facts(reports);
-        add_exports(facts, map, reports);
     }
 
     /// A finding for each stopped subscription, followed by the findings that the rules derive from the facts.
@@ -302,26 +298,6 @@ fn time_zone_versions(map: &ClusterMap, reports: &Reports) -> BTreeMap<NodeId, S
     }
     let versions = reports.answers.by_node.iter().map(|(node, answer)| (*node, answer.time_zone_version.clone()));
     versions.filter(|(_, version)| !version.is_empty()).collect()
-}
-
-/// Adds the exports that the nodes remember. If several nodes report the same kind of export, the latest one counts.
-fn add_exports(facts: &mut Facts, map: &ClusterMap, reports: &Reports) {
-    let name_of = |topic_id: u64| map.topic_by_id(TopicId::new(topic_id)).map(|topic| topic.name.to_string());
-
-    for export in reports.answers.by_node.values().flat_map(|answer| &answer.older_exports) {
-        let Some(queue) = name_of(export.topic_id) else { continue };
-        let age = Duration::from_secs(export.age_seconds);
-        if facts.older_exporters.get(&export.caller).is_none_or(|(_, known)| age < *known) {
-            facts.older_exporters.insert(export.caller.clone(), (queue, age));
-        }
-    }
-
-    for export in reports.answers.by_node.values().flat_map(|answer| &answer.limited_exports) {
-        let Some(topic) = name_of(export.topic_id) else { continue };
-        let age = Duration::from_secs(export.age_seconds);
-        let known = facts.limited_exports.entry((topic, export.reads_jobs)).or_insert(age);
-        *known = age.min(*known);
-    }
 }
 
 fn subscription_facts(map: &ClusterMap, subscription: &SubscriptionInfo, reports: &Reports) -> SubscriptionFacts {

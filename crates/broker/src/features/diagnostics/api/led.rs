@@ -62,8 +62,6 @@ pub(crate) async fn report(broker: &Broker, request: &FetchSummariesRequest) -> 
     if request.with_metrics {
         report.metrics = Some(broker.with_uptime(broker.render_node_metrics()));
         report.earlier_metrics = baseline.map(|baseline| baseline.metrics.clone());
-        report.older_exports = broker.diagnostics.exports.older();
-        report.limited_exports = broker.diagnostics.exports.limited();
         report.refused_clients = broker.diagnostics.refused_clients.list();
         report.time_zone_version = time_zone_version();
     }
