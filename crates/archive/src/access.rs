@@ -120,8 +120,6 @@ fn plan(wanted: &Access, present: &Access) -> (Vec<AccessChange>, Vec<String>) {
             Some(other) if other != quota => left_out.push(format!("the quota of {scope}: this cluster has another")),
             Some(_) => {}
             None => {
-                // The command lists only the limits above zero. A command that lists a limit on a count, such as the
-                // number of topics, needs feature level 3 even if that limit is zero.
                 let limits = Resource::ALL.into_iter().map(|it| (it, quota.get(it))).filter(|(_, limit)| *limit > 0);
                 changes.push(AccessChange::SetQuota { scope: scope.clone(), limits: limits.collect() });
             }

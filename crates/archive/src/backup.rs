@@ -134,21 +134,7 @@ impl From<&Run> for Summary {
 /// # Errors
 /// If no partition can be read, the store fails, or it holds the backup of another cluster. Earlier runs stay intact.
 pub async fn create(client: &Client, store: &Store, options: Options) -> Result<Created> {
-    create_from(Cluster::new(client), store, options).await
-}
-
-/// Adds a run as the command of 0.3.0 does, which doesn't ask for a queue's record of handled jobs. Only tests use it.
-///
-/// # Errors
-/// As [`create`].
-#[doc(hidden)]
-pub async fn create_without_jobs(client: &Client, store: &Store, options: Options) -> Result<Created> {
-    let mut source = Cluster::new(client);
-    source.reads_jobs = false;
-    create_from(source, store, options).await
-}
-
-async fn create_from(source: Cluster, store: &Store, options: Options) -> Result<Created> {
+    let source = Cluster::new(client);
     let Options { with_access, with_ca, alert_after } = options;
     let ca = if with_ca { Some(source.authority().await?) } else { None };
     let runs = Run::list(store).await?;
@@ -160,7 +146,7 @@ async fn create_from(source: Cluster, store: &Store, options: Options) -> Result
     let mut partitions = BTreeMap::<GroupId, Partition>::new();
     let (source_cut, deleted) = copy_partitions(&mut writer, last.as_ref(), with_access, &mut partitions).await?;
     let SourceCut { exported, group_offsets, cut, failures, originals, partial } = source_cut;
-    let Exported { map, time_ms, has_blob_store, hidden_secrets } = exported;
+    let Exported { map, time_ms, hidden_secrets, .. } = exported;
     partitions.retain(|group, _| cut.contains_key(group) && !failures.contains_key(group));
     release_holds(&writer.source, &cut, &partitions).await?;
     let access = writer.source.access().await?;
@@ -174,9 +160,8 @@ async fn create_from(source: Cluster, store: &Store, options: Options) -> Result
     let mut run = Run::new(&map, map_file, time_ms, partitions);
     run.coordinators = Coordinator::store_all(store, group_offsets, last.as_ref(), &writer.reusable).await?;
     run.access = access.map(|it| AccessSummary { is_included: with_access, ..it });
-    run.has_blobs = has_blob_store.is_some();
-    // A restore recognizes a run of a command line from before 0.4.0 by the absence of this field.
-    run.hidden_push_secrets = writer.source.reads_jobs.then(|| hidden_secrets.clone());
+    run.has_blobs = true;
+    run.hidden_push_secrets = Some(hidden_secrets.clone());
 
     let missing_blobs = missing_blobs(store, &run, &map).await?;
     if let Some(ca) = &ca {
@@ -216,7 +201,7 @@ async fn copy_partitions(
     let mut attempt = 0;
     loop {
         let mut taken = SourceCut::take(&writer.source, with_access, last, writer.store).await?;
-        if taken.exported.has_blob_store == Some(true) {
+        if taken.exported.has_blob_store {
             writer.blobs.get_or_insert_default();
         }
         let (deleted, outrun) = taken.copy(writer, last, partitions).await?;

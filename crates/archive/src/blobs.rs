@@ -8,14 +8,16 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt, stream};
 use quorate_client::ClientError;
 use quorate_model::blob::{BlobReference, sha256_text};
-use quorate_model::level::BLOB_COPIES_LEVEL;
 use quorate_model::partition::import::Positions;
 use quorate_model::{Reason, RecordBatch, TopicId, TopicName};
 use quorate_proto::v1::{ExportBlobRequest, ExportedBatch, ImportBlobRequest};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Cluster, Exported};
+use crate::cluster::Cluster;
 use crate::{Error, Result};
+
+/// The reason for which a copy lacks all blobs.
+pub(crate) const NO_BLOB_STORE: &str = "this cluster has no blobs.store";
 
 /// The attributes by which a message names its blob. A publisher can set them to anything, so the blob may not exist.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -77,17 +79,6 @@ fn blobs_of(batch: &Bytes) -> impl Iterator<Item = (u64, Blob)> + use<> {
         let BlobReference { id, sha256, size } = BlobReference::of(&record.attributes)?;
         Some((position, Blob { id: id.to_string(), sha256, size }))
     })
-}
-
-impl Exported {
-    /// Why the cluster can't store copies of blobs; `None` if it can.
-    pub(crate) fn why_no_blobs(&self) -> Option<&'static str> {
-        match self.has_blob_store {
-            Some(false) => Some("this cluster has no blobs.store"),
-            _ if self.map.writable_level() < BLOB_COPIES_LEVEL => Some("this cluster has nodes of an older release"),
-            _ => None,
-        }
-    }
 }
 
 fn lost_or_failed(error: ClientError) -> Error {

@@ -11,8 +11,8 @@ use quorate_model::{ClusterMap, TopicId, TopicState};
 
 use crate::cluster::Cluster;
 use crate::original::Original;
-use crate::settings::{Schema, is_too_new, removes_used_revisions};
-use crate::{Error, Result, UPGRADE_TARGET};
+use crate::settings::{Schema, removes_used_revisions};
+use crate::{Error, Result};
 
 /// The life of a snapshot after a restore or promotion: the longest that Pub/Sub allows.
 const SNAPSHOT_LIFE_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
@@ -80,9 +80,6 @@ pub(crate) async fn copy_unowned(target: &Cluster, source: &ClusterMap, topic: T
         match map.catalog.get(Kind::Schema, name) {
             Some(it) if Schema::decode(&*it.bytes) != Schema::decode(&*wanted.bytes) => {
                 left_out.push(format!("schema {name}: this cluster has another with that name"));
-            }
-            _ if is_too_new(&map, &wanted.bytes) => {
-                left_out.push(format!("schema {name}: it needs a higher feature level; {UPGRADE_TARGET}"));
             }
             Some(it) if it.bytes == wanted.bytes || removes_used_revisions(&map, name, &wanted.bytes) => {}
             _ => copies.push((Kind::Schema, name, wanted.bytes.clone())),

@@ -1,19 +1,20 @@
 //! A cluster as the source or the target of a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_client::{Archive, Cause, Client};
+use quorate_client::{Archive, Client};
 use quorate_model::access::PrivateKey;
-use quorate_model::level::GAPS_LEVEL;
+use quorate_model::level::OLDEST_LEVEL;
 use quorate_model::meta::details::Details;
 use quorate_model::meta::import::{ImportChange, ImportCommand};
 use quorate_model::meta::kafka_export::KafkaTopics;
 use quorate_model::meta::{LaterSettings, Level5Settings, decode_owners};
 use quorate_model::partition::import::Positions;
 use quorate_model::{
-    AccessChange, AccessCommand, ClusterMap, GroupId, MapSupplement, MetaCommand, Reason, RecordBatch, TopicId,
+    AccessChange, AccessCommand, ClusterMap, GroupId, MapSupplement, MetaCommand, Offset, Reason, RecordBatch, TopicId,
     TopicState,
 };
 use quorate_proto::v1::{
@@ -31,9 +32,6 @@ pub(crate) struct Cluster {
     /// Identifies this backup or mirror to the source. A queue *holds* the messages that a copy still needs, which
     /// means that it doesn't free them for a while.
     pub(crate) copy_id: u64,
-    /// Whether exported positions include a queue's record of handled jobs. Versions of the command line before 0.4.0
-    /// didn't ask for that record.
-    pub(crate) reads_jobs: bool,
 }
 
 /// The metadata of a cluster.
@@ -41,8 +39,7 @@ pub(crate) struct Exported {
     pub(crate) map: Arc<ClusterMap>,
     /// The cluster's time before the map was read.
     pub(crate) time_ms: u64,
-    /// `None`: the node has an older version, which neither exports nor imports blobs.
-    pub(crate) has_blob_store: Option<bool>,
+    pub(crate) has_blob_store: bool,
     /// The subscriptions whose push secrets the caller may not see.
     pub(crate) hidden_secrets: Arc<BTreeSet<String>>,
 }
@@ -73,14 +70,24 @@ impl Cursor {
     /// Builds the request that exports the batches, blocks and gaps from this position on.
     pub(crate) fn request(self, group: GroupId) -> ExportPartitionRequest {
         ExportPartitionRequest {
-            group_id: group.get(),
             from_offset: Some(self.offset),
             released_ms: self.released_ms,
-            reads_kafka_batches: true,
-            reads_gaps: true,
-            reads_blocks: true,
-            ..Default::default()
+            ..export_request(group)
         }
+    }
+}
+
+/// The base of every request for a partition's batches or positions. A node of 0.5.0 leaves out whatever the flags
+/// don't ask for.
+fn export_request(group: GroupId) -> ExportPartitionRequest {
+    ExportPartitionRequest {
+        group_id: group.get(),
+        reads_kafka_batches: true,
+        reads_gaps: true,
+        reads_blocks: true,
+        reads_jobs: true,
+        reads_schedule_details: true,
+        ..Default::default()
     }
 }
 
@@ -88,20 +95,20 @@ pub(crate) fn groups(topic: &TopicState) -> impl Iterator<Item = GroupId> {
     topic.partitions.iter().map(|partition| partition.group)
 }
 
+/// Refuses a cluster whose feature level is too low. It can neither export nor import all state.
+fn check_level(level: u32) -> Result<()> {
+    if level >= OLDEST_LEVEL {
+        return Ok(());
+    }
+    Err(Error::Refused(format!(
+        "the cluster has feature level {level}, and this command needs {OLDEST_LEVEL}; upgrade its nodes, run `quorate \
+         cluster finish-upgrade` if the upgrade is held, or use the `quorate` of the cluster's version"
+    )))
+}
+
 impl Cluster {
     pub(crate) fn new(client: &Client) -> Self {
-        Self { archive: client.archive(), client: client.clone(), copy_id: fastrand::u64(1..), reads_jobs: true }
-    }
-
-    fn positions_request(&self, group: GroupId) -> ExportPartitionRequest {
-        ExportPartitionRequest {
-            group_id: group.get(),
-            positions: true,
-            reads_blocks: true,
-            reads_jobs: self.reads_jobs,
-            reads_schedule_details: self.reads_jobs,
-            ..Default::default()
-        }
+        Self { archive: client.archive(), client: client.clone(), copy_id: fastrand::u64(1..) }
     }
 
     pub(crate) fn archive(&self) -> &Archive {
@@ -113,13 +120,14 @@ impl Cluster {
         self.export(false).await.map(|it| (it.map, it.time_ms))
     }
 
-    /// Reads the newest metadata. With `with_access`, the map has keys, grants, quotas and the access mode.
+    /// Reads the newest metadata. With `with_access`, the map has keys, grants, quotas and the access mode. Every
+    /// command begins with this call, which refuses a cluster below [`OLDEST_LEVEL`].
     pub(crate) async fn export(&self, with_access: bool) -> Result<Exported> {
         let request = ExportMetadataRequest { with_access, with_ca: false, reads_owners: true, reads_passwords: true };
         let answer = self.archive.export_metadata(request).await?;
-        if with_access && !answer.has_access {
-            return Err(Error::Refused("--with-access needs a newer version on the cluster's nodes".to_owned()));
-        }
+        let map = ClusterMap::decode(&answer.cluster_map)?;
+        check_level(map.writable_level())?;
+
         let windows = answer.deduplication_windows.iter().map(|it| (TopicId::new(it.topic_id), it.window_ms));
         let supplement = MapSupplement {
             deduplication_windows: windows.collect(),
@@ -130,13 +138,13 @@ impl Cluster {
             level_5: Level5Settings::decode(&answer.level_5_settings)?,
             later: LaterSettings::decode(&answer.later_settings)?,
         };
-        let mut map = ClusterMap::decode(&answer.cluster_map)?.with_supplement(supplement);
+        let mut map = map.with_supplement(supplement);
         map.exported_owners = decode_owners(&answer.owners)?.map(Arc::new);
         let hidden_secrets = Arc::new(answer.hidden_push_secrets.into_iter().collect());
         Ok(Exported {
             map: Arc::new(map),
             time_ms: answer.time_ms,
-            has_blob_store: answer.has_blob_store,
+            has_blob_store: answer.has_blob_store.unwrap_or_default(),
             hidden_secrets,
         })
     }
@@ -145,7 +153,7 @@ impl Cluster {
     pub(crate) async fn authority(&self) -> Result<CertificateAuthority> {
         let request = ExportMetadataRequest { with_access: true, with_ca: true, ..Default::default() };
         let answer = self.archive.export_metadata(request).await?;
-        answer.ca.ok_or_else(|| Error::Refused("--with-ca needs a newer version on the cluster's nodes".to_owned()))
+        answer.ca.ok_or_else(|| Error::Refused("--with-ca: the cluster has sent no certificate authority".to_owned()))
     }
 
     /// Installs a certificate authority. Returns whether the new authority signs certificates only after a rotation has
@@ -157,12 +165,10 @@ impl Cluster {
         Ok(self.archive.import_metadata(ImportMetadataRequest { command }).await?.ca_awaits_rotation)
     }
 
-    /// Reports a run of a backup, for the cluster's metrics. Does nothing on nodes that have no such metrics.
+    /// Reports a run of a backup, for the cluster's metrics.
     pub(crate) async fn record_backup(&self, request: RecordBackupRequest) -> Result<()> {
-        match self.archive.record_backup(request).await {
-            Err(error) if !matches!(error.cause(), Cause::Unrecognised { .. }) => Err(error.into()),
-            _ => Ok(()),
-        }
+        self.archive.record_backup(request).await?;
+        Ok(())
     }
 
     /// Summarizes access control, as far as the caller may see it. Returns `None` if this version doesn't know the
@@ -192,13 +198,13 @@ impl Cluster {
     /// Reads the offsets of a partition, and its positions: the state of subscriptions, deletions and pending
     /// transactions.
     pub(crate) async fn log_with_positions(&self, group: GroupId) -> Result<ExportPartitionResponse> {
-        let request = ExportPartitionRequest { holds_nothing: true, ..self.positions_request(group) };
+        let request = ExportPartitionRequest { positions: true, holds_nothing: true, ..export_request(group) };
         Ok(self.archive.export_partition(request).await?)
     }
 
     /// Reads a partition's offsets and positions for a cut. A queue then holds the messages that those positions need.
     pub(crate) async fn held_positions(&self, group: GroupId) -> Result<ExportPartitionResponse> {
-        let request = ExportPartitionRequest { copy_id: self.copy_id, ..self.positions_request(group) };
+        let request = ExportPartitionRequest { positions: true, copy_id: self.copy_id, ..export_request(group) };
         Ok(self.archive.export_partition(request).await?)
     }
 
@@ -271,25 +277,16 @@ impl Cluster {
         self.import(group, ImportPartitionRequest { start_offset: Some(offset), ..Default::default() }).await
     }
 
-    /// Appends copied batches. Marks placeholders among them as deleted at once, so that nobody reads or counts them.
+    /// Appends copied batches, blocks and gaps. Marks the offsets of the gaps as deleted at once.
     pub(crate) async fn append(&self, group: GroupId, batches: Vec<ExportedBatch>) -> Result<()> {
         let deleted: Vec<_> = batches.iter().filter_map(placeholders::offsets_of).collect();
-        let positions = if deleted.is_empty() {
-            Bytes::new()
-        } else {
-            Positions { deleted, ..Positions::decode(&self.positions(group).await?)? }.encode()
-        };
-        self.append_with(group, batches, positions).await
+        let positions = if deleted.is_empty() { Bytes::new() } else { self.positions_deleting(group, deleted).await? };
+        self.import(group, ImportPartitionRequest { batches, positions, ..Default::default() }).await
     }
 
-    /// Appends batches, and then replaces the positions unless they are empty.
-    pub(crate) async fn append_with(
-        &self,
-        group: GroupId,
-        batches: Vec<ExportedBatch>,
-        positions: Bytes,
-    ) -> Result<()> {
-        self.import(group, ImportPartitionRequest { batches, positions, ..Default::default() }).await
+    /// Encodes the partition's present positions in a form whose import marks the ranges as deleted.
+    pub(crate) async fn positions_deleting(&self, group: GroupId, deleted: Vec<Range<Offset>>) -> Result<Bytes> {
+        Ok(Positions { deleted, ..Positions::decode(&self.positions(group).await?)? }.encode())
     }
 
     pub(crate) async fn set_source_marks(&self, group: GroupId, marks: SourceMarks) -> Result<()> {
@@ -302,11 +299,8 @@ impl Cluster {
 
     /// Raises the leader epochs of a copy above those that Kafka's clients have seen at the source. The copy has the
     /// same topic id, so those clients would take a lower epoch for outdated metadata.
-    pub(crate) async fn raise_leader_epochs(&self, map: &ClusterMap, topic: TopicId, now_ms: u64) -> Result<()> {
-        if map.writable_level() < GAPS_LEVEL {
-            return Ok(());
-        }
-        let base = map.leader_epoch_base_of_copy(topic, now_ms);
+    pub(crate) async fn raise_leader_epochs(&self, topic: TopicId, now_ms: u64) -> Result<()> {
+        let base = ClusterMap::leader_epoch_base_of_copy(now_ms);
         self.change(ImportCommand::Change(topic, ImportChange::LeaderEpochBase(base))).await
     }
 
@@ -338,5 +332,18 @@ impl Cluster {
     pub(crate) async fn import(&self, group: GroupId, request: ImportPartitionRequest) -> Result<()> {
         self.archive.import_partition(ImportPartitionRequest { group_id: group.get(), ..request }).await?;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_below_the_oldest_feature_level_is_refused_with_its_level_and_the_remedies() {
+        assert!(check_level(OLDEST_LEVEL).is_ok());
+
+        let refusal = check_level(5).expect_err("level 5 is too low").to_string();
+        assert!(refusal.contains("has feature level 5") && refusal.contains("finish-upgrade"), "{refusal}");
     }
 }

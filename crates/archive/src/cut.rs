@@ -42,19 +42,15 @@ pub(crate) enum TransactionWait {
     /// The cut waits until the open transactions have ended.
     Now {
         /// After this time the cut stops waiting. The partition's end then includes the records of open transactions,
-        /// and `open_transactions` lists their offsets. A node of an older version can't report those.
+        /// and `open_transactions` lists their offsets.
         skip_after: Duration,
-        /// After this time, the partition fails.
-        fail_after: Duration,
     },
 }
 
 /// Combines two answers of a partition into its entry in a cut: `read` has the positions, and the later `end` has the
 /// end of the log.
 fn joined(read: ExportPartitionResponse, end: ExportPartitionResponse) -> ExportPartitionResponse {
-    // A node of an older version reports no `needed_offset`, so every message of its queue counts as needed.
-    let needed_offset = read.needed_offset.or(read.is_queue.then_some(read.log_start_offset));
-    let needed_offset = needed_offset.filter(|_| !is_planted(Bug::OutrunCutAccepted));
+    let needed_offset = read.needed_offset.filter(|_| !is_planted(Bug::OutrunCutAccepted));
     // The generation and the compacted offset come from the first answer. A rewrite between the two answers is then
     // noticed like one that happens during the copy.
     ExportPartitionResponse {
@@ -96,20 +92,15 @@ impl Cluster {
     ) -> Result<ExportPartitionResponse> {
         let mut offsets = self.offsets(group).await?;
         let end = offsets.uncommitted_end_offset.unwrap_or_default();
-        let TransactionWait::Now { skip_after, fail_after } = wait else {
+        let TransactionWait::Now { skip_after } = wait else {
             return Ok(ExportPartitionResponse { end_offset: offsets.end_offset.max(end), ..offsets });
         };
         while offsets.end_offset < end {
             if began.elapsed() >= skip_after {
                 let request = ExportPartitionRequest { group_id: group.get(), uncommitted: true, ..Default::default() };
                 let open = self.archive().export_partition(request).await?;
-                if let Some(end_offset) = open.uncommitted_end_offset.filter(|_| !open.open_transactions.is_empty()) {
-                    return Ok(ExportPartitionResponse { end_offset, ..open });
-                }
-            }
-            if began.elapsed() >= fail_after {
-                let first = offsets.end_offset;
-                return Err(Error::Source(format!("a Kafka transaction is still open at offset {first}")));
+                let end_offset = open.uncommitted_end_offset.unwrap_or(open.end_offset);
+                return Ok(ExportPartitionResponse { end_offset, ..open });
             }
             sleep(TRANSACTION_POLL).await;
             offsets = self.offsets(group).await?;

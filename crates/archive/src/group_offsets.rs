@@ -7,17 +7,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_client::Cause;
 use quorate_model::coordinator::Groups;
 use quorate_model::limits::IMPORT_OFFSETS_MAX;
-use quorate_model::{PartitionId, Reason, TopicId};
+use quorate_model::{PartitionId, TopicId};
 use quorate_proto::v1::{ExportGroupOffsetsRequest, ExportedGroupOffsets, ExportedOffset, ImportGroupOffsetsRequest};
 
 use crate::cluster::Cluster;
-use crate::{Error, Result, each, each_up_to};
-
-/// The gRPC code with which an older node answers a call that it doesn't have.
-const UNIMPLEMENTED: i32 = 12;
+use crate::{Result, each, each_up_to};
 
 /// Coordinators that are read at the same time. Each one without a leader takes a whole timeout.
 const COORDINATORS_AT_ONCE: usize = 16;
@@ -28,12 +24,6 @@ pub(crate) struct GroupOffsets(pub(crate) BTreeMap<String, BTreeMap<PartitionId,
 
 /// The offsets of each coordinator, or why they couldn't be read.
 pub(crate) type ByCoordinator = BTreeMap<u32, Result<GroupOffsets>>;
-
-/// Whether the error means that the cluster has nodes of a release without consumer groups.
-pub(crate) fn is_unsupported(error: &Error) -> bool {
-    let Error::Cluster(error) = error else { return false };
-    error.is(Reason::NotYetSupported) || matches!(error.cause(), Cause::Unrecognised { code: UNIMPLEMENTED, .. })
-}
 
 impl GroupOffsets {
     pub(crate) fn of(groups: &Groups) -> Self {
@@ -115,12 +105,9 @@ impl GroupOffsets {
 }
 
 impl Cluster {
-    /// Reads the offsets of all coordinators. The result is empty for a cluster of a release without consumer groups.
+    /// Reads the offsets of all coordinators.
     pub(crate) async fn group_offsets(&self) -> Result<ByCoordinator> {
-        let count = match self.archive().export_group_offsets(ExportGroupOffsetsRequest::default()).await {
-            Ok(answer) => answer.coordinators,
-            Err(error) => return Some(error.into()).filter(|it| !is_unsupported(it)).map_or(Ok(BTreeMap::new()), Err),
-        };
+        let count = self.archive().export_group_offsets(ExportGroupOffsetsRequest::default()).await?.coordinators;
         let read = (0..count).map(async |index| Ok((index, self.isolate(self.offsets_at(index).await).await?)));
         Ok(each_up_to(COORDINATORS_AT_ONCE, read).await?.into_iter().collect())
     }

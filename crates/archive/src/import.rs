@@ -6,27 +6,20 @@ use quorate_model::limits::{IMPORT_BATCHES_MAX, IMPORT_BLOCKS_MAX, IMPORT_BYTES}
 use quorate_proto::v1::{ExportedBatch, ImportPartitionRequest};
 
 use crate::Result;
-use crate::blocks::{self, is_block};
+use crate::blocks::is_block;
 use crate::cluster::{Cluster, Cursor};
-use crate::placeholders::{Placeholders, offsets_of};
+use crate::placeholders::offsets_of;
 
 pub(crate) struct Importer<'a> {
     target: &'a Cluster,
     group: GroupId,
-    /// Set if the target is below feature level 4. It then can't store gaps, so placeholders fill them.
-    placeholders: Option<&'a Placeholders<'a>>,
     /// The end of the copy's log.
     pub(crate) end: u64,
 }
 
 impl<'a> Importer<'a> {
-    pub(crate) fn new(
-        target: &'a Cluster,
-        group: GroupId,
-        end: u64,
-        placeholders: Option<&'a Placeholders<'a>>,
-    ) -> Self {
-        Self { target, group, placeholders, end }
+    pub(crate) fn new(target: &'a Cluster, group: GroupId, end: u64) -> Self {
+        Self { target, group, end }
     }
 
     /// Appends batches at the end of the log. The gaps among `batches` are ignored. Instead, a gap is written wherever
@@ -34,23 +27,16 @@ impl<'a> Importer<'a> {
     pub(crate) async fn append(&mut self, batches: Vec<ExportedBatch>) -> Result<()> {
         let mut request = Vec::new();
         let mut bytes = 0;
-        // A cluster without gaps has no blocks either.
-        let unpacks = self.placeholders.is_some();
-        let unpack =
-            |it: ExportedBatch| if unpacks && is_block(&it) { blocks::batches(&it).collect() } else { vec![it] };
-        for batch in batches.into_iter().flat_map(unpack).filter(|batch| offsets_of(batch).is_none()) {
+        for batch in batches.into_iter().filter(|batch| offsets_of(batch).is_none()) {
             let gap_offsets = batch.base_offset.saturating_sub(self.end);
-            let placeholders = self.placeholders.filter(|_| gap_offsets > 0);
             let is_full = bytes >= IMPORT_BYTES || request.len() + usize::from(gap_offsets > 0) >= IMPORT_BATCHES_MAX;
             let is_full =
                 is_full || (is_block(&batch) && request.iter().filter(|it| is_block(it)).count() == IMPORT_BLOCKS_MAX);
-            if is_full || placeholders.is_some() {
+            if is_full {
                 self.send(std::mem::take(&mut request)).await?;
                 bytes = 0;
             }
-            if let Some(placeholders) = placeholders {
-                placeholders.extend(self.end..self.end, batch.base_offset).await?;
-            } else if gap_offsets > 0 {
+            if gap_offsets > 0 {
                 request.push(ExportedBatch { base_offset: self.end, gap_offsets, ..ExportedBatch::default() });
             }
             self.end = Cursor::after(&batch).offset;
@@ -61,7 +47,7 @@ impl<'a> Importer<'a> {
     }
 
     /// Sets the lowest offset that a client's next record may get to `append_offset`, and removes the messages before
-    /// `removed_before`. Needs feature level 4.
+    /// `removed_before`.
     pub(crate) async fn set_bounds(&self, removed_before: u64, append_offset: u64) -> Result<()> {
         let request = ImportPartitionRequest {
             append_offset: Some(append_offset).filter(|offset| *offset > self.end),

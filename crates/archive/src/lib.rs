@@ -39,17 +39,13 @@ use quorate_model::{CodecError, TopicName};
 
 pub use blobs::MissingBlob;
 pub use original::Selection;
-pub use placeholders::SKIP_OFFSETS_MAX;
 pub use quorate_objects::notify_with;
 pub use senders::{Sender, SenderState};
+pub use skipping::SKIP_OFFSETS_MAX;
 pub use store::Store;
 
 /// Partitions that are copied at the same time. Each holds one file in memory.
 const AT_ONCE: usize = 8;
-
-/// The remedy for a target whose feature level is too low. Its nodes may run the new version already.
-const UPGRADE_TARGET: &str =
-    "upgrade all nodes of the target, and run `quorate cluster finish-upgrade` there if the upgrade is held";
 
 /// Why a backup, restore or mirror failed.
 #[derive(Debug, thiserror::Error)]

@@ -20,7 +20,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use quorate_client::Client;
-use quorate_model::level::GAPS_LEVEL;
 use quorate_model::meta::import::ImportCommand;
 use quorate_model::partition::import::Positions;
 use quorate_model::{ClusterMap, GroupId, TopicId, TopicName};
@@ -29,11 +28,11 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use self::consumer_groups::WrittenOffsets;
-use self::follower::{Abilities, Follower, Link, Pair};
+use self::follower::{BlobStores, Follower, Link, Pair};
 use self::pending::{Followers, PendingSync};
 pub use self::promotion::{Promoted, PromotionOptions, promote, promotions};
 use self::replacing::LastWritten;
-pub use self::status::{Status, copies, status};
+pub use self::status::{Status, status};
 use crate::blobs::NamedBlobs;
 use crate::cluster::{Cluster, groups, secret_warnings};
 use crate::cut::{Cut, Failures, TransactionWait, replace_state};
@@ -78,7 +77,7 @@ pub async fn run(
     let target = Cluster::new(target);
     let there = source.export(false).await?;
     let here = target.export(false).await?;
-    let abilities = Abilities::of(&there, &here);
+    let blob_stores = BlobStores::of(&there, &here);
     let map = there.map;
     let target_id = here.map.id;
     if map.id == target_id {
@@ -96,7 +95,7 @@ pub async fn run(
         target,
         target_id,
         options,
-        abilities: watch::Sender::new(abilities),
+        blob_stores: watch::Sender::new(blob_stores),
         page_permits: Semaphore::new(AT_ONCE),
         report: Box::new(report),
     });
@@ -156,7 +155,7 @@ impl Mirror {
         let link = Arc::clone(&self.link);
         let there = link.source.export(false).await?;
         let here = link.target.export(false).await?;
-        link.abilities.send_replace(Abilities::of(&there, &here));
+        link.blob_stores.send_replace(BlobStores::of(&there, &here));
         let map = there.map;
         let time_ms = there.time_ms;
         let target = here.map;
@@ -315,9 +314,7 @@ impl Mirror {
             let mut of_topic = Vec::new();
             for (from, to) in pairs(original, target) {
                 let freeing_rounds = cut.get(&from).map_or(0, |it| it.freeing_rounds);
-                if freeing_rounds == self.freeing_rounds.get(&to).copied().unwrap_or(0)
-                    || target.writable_level() < GAPS_LEVEL
-                {
+                if freeing_rounds == self.freeing_rounds.get(&to).copied().unwrap_or(0) {
                     continue;
                 }
                 let stored = self.link.target.offsets(to).await?.source.unwrap_or_default();
@@ -422,7 +419,7 @@ impl Mirror {
                     replace_state(&mut positions, id, target.state_of(to, copy).await?);
                 }
                 let mut named = NamedBlobs::default();
-                if self.link.abilities.borrow().has_blobs() {
+                if self.link.blob_stores.borrow().at_source {
                     named.add_pending(&positions);
                 }
                 let positions = original.translate(positions, map);

@@ -5,13 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_model::access::is_redrive;
-use quorate_model::level::{JOBS_LEVEL, PUBLISHERS_LEVEL, SCHEDULE_DETAILS_LEVEL};
 use quorate_model::meta::import::Origin;
 use quorate_model::partition::import::Positions;
-use quorate_model::{ClusterMap, RecordBatch, SubscriptionInfo, TopicId, TopicName, TopicState};
+use quorate_model::{ClusterMap, SubscriptionInfo, TopicId, TopicName, TopicState};
 
 use crate::cluster::groups;
-use crate::{Error, Result, skipping};
+use crate::{Error, Result};
 
 /// Topic names; a trailing `*` matches a prefix. An empty list selects all topics.
 #[derive(Clone, Debug, Default)]
@@ -113,8 +112,8 @@ impl Original {
 
     /// Whether the copy leaves offsets unused, given the count that the user has asked for. A renamed copy needn't,
     /// because its messages have new ids anyway.
-    pub(crate) fn skips(&self, wanted: Option<u64>, target: &ClusterMap) -> bool {
-        wanted != Some(0) && !self.is_renamed() && skipping::is_possible(&self.topic.retention, target)
+    pub(crate) fn skips(&self, wanted: Option<u64>) -> bool {
+        wanted != Some(0) && !self.is_renamed()
     }
 
     pub(crate) fn subscriptions(&self) -> impl Iterator<Item = &Arc<SubscriptionInfo>> {
@@ -163,24 +162,6 @@ impl Original {
             .subscriptions()
             .filter_map(|it| Some((target.subscriptions.get(&it.name)?.id, positions.subscriptions.remove(&it.id)?)));
         positions.subscriptions = states.collect();
-        if target.writable_level() < PUBLISHERS_LEVEL {
-            remove_publishers(&mut positions);
-        }
-        if target.writable_level() < JOBS_LEVEL {
-            positions.take_jobs();
-        }
-        if target.writable_level() < SCHEDULE_DETAILS_LEVEL {
-            positions.schedule_details.clear();
-        }
         positions.encode()
-    }
-}
-
-/// Removes the publishers' identities from the stored batches of pending transactions and half messages. An older node
-/// can't read a batch that has them.
-fn remove_publishers(positions: &mut Positions) {
-    let held = positions.held.values_mut().flat_map(|held| &mut held.batches).map(|(_, batch)| batch);
-    for batch in positions.staged.values_mut().map(|entry| &mut entry.batch).chain(held) {
-        batch.0 = RecordBatch::split_stored(batch.0.clone()).0;
     }
 }

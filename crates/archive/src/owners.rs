@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use quorate_model::level::GAPS_LEVEL;
 use quorate_model::meta::ExportedOwner;
 use quorate_model::meta::import::{ImportChange, ImportCommand};
 use quorate_model::meta::owned::OwnedResource;
@@ -73,7 +72,6 @@ impl SentOwners {
             let present = owners_in(target, copy.id).iter().map(|it| (it.used, &it.owner));
             let is_push = target.controls(copy.id).push.is_some();
             if original.map.exported_owners.is_none()
-                || target.writable_level() < GAPS_LEVEL
                 || wanted.iter().map(|it| (it.used, &it.owner)).eq(present)
                 || self.0.get(&copy.id).is_some_and(|(sent, was_push)| *sent == wanted && *was_push == is_push)
             {

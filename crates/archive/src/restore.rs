@@ -136,9 +136,6 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     let target = &restorer.target;
     let exported = target.export(false).await?;
     let access = target.access().await?;
-    if options.paused {
-        senders::check_can_pause(&exported.map)?;
-    }
 
     // These steps only read, so a refusal leaves the target unchanged.
     let (originals, skipped) = unfinished(restorer.select(&exported.map).await?, &exported.map)?;
@@ -165,7 +162,7 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
 
     let outcomes = restorer.restore_partitions(&copies, &map).await?;
     let blobs = restorer.import_blobs(blobs, &map).await?;
-    let complete = restorer.report_imports(&copies, outcomes, blobs, &map, &mut report);
+    let complete = restorer.report_imports(&copies, outcomes, blobs, &mut report);
     let (consumer_groups, notes) = restorer.consumer_groups(complete.clone()).await?;
     report.not_restored.extend(notes);
     restorer.open_topics(&originals, &copies, &complete, &mut report).await?;
@@ -246,7 +243,6 @@ impl Restorer<'_> {
         copies: &[TopicPair<'a>],
         outcomes: Vec<(TopicId, Outcome)>,
         blobs: BlobReport,
-        map: &ClusterMap,
         report: &mut Restored,
     ) -> Vec<TopicPair<'a>> {
         let options = self.options;
@@ -273,9 +269,8 @@ impl Restorer<'_> {
         report.topics = names(&|_| true);
         report.incomplete = names(&|it| self.is_incomplete(it));
         report.compacted_since = names(&|it| compacted.contains(&it.topic.id));
-        report.reusing_ids = names(&|it| {
-            skip_too_few.contains(&it.topic.id) || !(it.is_renamed() || it.skips(options.skip_offsets, map))
-        });
+        report.reusing_ids =
+            names(&|it| skip_too_few.contains(&it.topic.id) || !(it.is_renamed() || it.skips(options.skip_offsets)));
         report.subscriptions = complete.iter().flat_map(|(it, _)| it.subscriptions()).count() as u64;
         complete
     }
@@ -316,7 +311,7 @@ async fn copy_settings(target: &Cluster, originals: &[Original]) -> Result<Arc<C
     reconcile(settings::topic).await?;
     let (map, now_ms) = target.map().await?;
     let copies = originals.iter().filter_map(|it| it.importing_in(&map));
-    each(copies.map(|copy| target.raise_leader_epochs(&map, copy.id, now_ms))).await?;
+    each(copies.map(|copy| target.raise_leader_epochs(copy.id, now_ms))).await?;
     let map = reconcile(settings::subscriptions).await?;
     if SentOwners::default().sync(target, originals, &map).await? {
         // The plan is applied again, because a subscription that its restored owner now stops needs no pause.

@@ -26,10 +26,9 @@ use crate::backup::Incomplete;
 use crate::cluster::Cursor;
 use crate::{Error, Result, Store, blocks};
 
-/// The format that all releases read.
+/// The oldest format of a run.
 const FIRST_FORMAT: u32 = 1;
-/// The format of a run with gaps, blocks, blobs, queues or stopped subscriptions. Version 0.2 would restore or prune
-/// such a run wrongly, and refuses this format.
+/// The format of new runs. It adds gaps, blocks, blobs, queues and stopped subscriptions.
 const FORMAT: u32 = 2;
 /// The directory of the files that runs list.
 pub(crate) const DATA: &str = "data";
@@ -47,8 +46,7 @@ pub(crate) struct Run {
     /// The state of access control. `None`: an older version wrote the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) access: Option<AccessSummary>,
-    /// The topics' deduplication windows. They and the following settings are kept out of the file with the map, so
-    /// that older versions can restore the run.
+    /// The topics' deduplication windows. They and the following settings aren't in the file with the map.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) deduplication_windows: quorate_model::meta::deduplication::DeduplicationWindows,
     /// Pauses, circuit breakers and push destinations.
@@ -63,10 +61,10 @@ pub(crate) struct Run {
     /// The settings of queues and of compaction.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub(crate) cleanup: quorate_model::meta::cleanup::CleanupByTopic,
-    /// The settings that version 0.3 can't decode.
+    /// The settings that feature level 5 has added.
     #[serde(default, skip_serializing_if = "Level5Settings::is_empty")]
     level_5_settings: Level5Settings,
-    /// The settings that version 0.4 can't decode, in base64.
+    /// All later settings, in base64.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     later_settings: String,
     /// The committed offsets of consumer groups, by coordinator.
@@ -90,11 +88,10 @@ pub(crate) struct Partition {
     pub(crate) end: u64,
     /// The file with the positions.
     pub(crate) positions: String,
-    /// The handled messages of a queue, in base64. They are kept out of the file with the positions, so that version
-    /// 0.3 can restore the run.
+    /// The handled messages of a queue, in base64. They aren't in the file with the positions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) jobs: Option<String>,
-    /// The details of the schedules' progress. Kept out of `jobs`, so that version 0.4 can restore the run.
+    /// The details of the schedules' progress.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) schedule_details: DetailsBySchedule,
     /// The files with the messages. They are consecutive up to `end`, and the first may begin before `start`.
@@ -186,16 +183,8 @@ impl Run {
             later,
         } = map.supplement();
 
-        let has_additions =
-            |it: &Partition| it.blobs.is_some() || it.append_offset > 0 || it.segments.iter().any(Segment::is_sparse);
-        let is_stopped = map.exported_owners.iter().flat_map(|all| all.values()).flatten().any(|it| it.is_revoked);
-
         Self {
-            format: if is_stopped || !cleanup.is_empty() || partitions.values().any(has_additions) {
-                FORMAT
-            } else {
-                FIRST_FORMAT
-            },
+            format: FORMAT,
             cluster: map.id.unwrap_or_default(),
             time_ms,
             map: file,
@@ -383,11 +372,6 @@ pub(crate) fn split_positions(mut positions: Positions) -> (Bytes, Option<String
 }
 
 impl Segment {
-    /// Whether some of its offsets may have no record.
-    pub(crate) fn is_sparse(&self) -> bool {
-        !self.gaps.is_empty() || self.removed.is_some()
-    }
-
     /// Reads the batches, and checks their checksums and offsets.
     pub(crate) async fn batches(&self, store: &Store, partition: PartitionId) -> Result<Vec<ExportedBatch>> {
         let mut content = store.get(&self.file).await?;

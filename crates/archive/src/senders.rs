@@ -3,12 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use quorate_model::level::FINISH_PAUSED_LEVEL;
 use quorate_model::meta::owned::{OwnedKind, OwnedResource};
 use quorate_model::{ClusterMap, TopicId};
 use serde::Serialize;
-
-use crate::{Error, Result, UPGRADE_TARGET};
 
 /// A schedule or a push subscription of a restored or promoted topic.
 #[derive(Clone, Debug, Serialize)]
@@ -31,16 +28,6 @@ pub enum SenderState {
     Paused,
     /// It was copied as paused, or its owner lacks a permission.
     Stopped,
-}
-
-/// Fails if the target can't open a topic with its senders paused.
-pub(crate) fn check_can_pause(target: &ClusterMap) -> Result<()> {
-    let level = target.writable_level();
-    if level < FINISH_PAUSED_LEVEL {
-        let why = format!("--paused needs feature level {FINISH_PAUSED_LEVEL}, and this cluster has {level}");
-        return Err(Error::Refused(format!("{why}; {UPGRADE_TARGET}")));
-    }
-    Ok(())
 }
 
 pub(crate) fn of_topic(topic: TopicId, map: &ClusterMap) -> Vec<OwnedResource> {

@@ -6,22 +6,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_model::level::{
-    CONTROLS_LEVEL, JOBS_LEVEL, SCHEDULE_DETAILS_LEVEL, SCHEDULES_LEVEL, SHARE_GROUPS_LEVEL, TOPIC_OPTIONS_LEVEL,
-};
 use quorate_model::limits::META_COMMAND_BYTES_MAX;
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner, ResourceChange};
 use quorate_model::meta::import::{ImportChange, ImportCommand};
-use quorate_model::meta::unhandled::Unhandled;
 use quorate_model::{
-    ClusterMap, NewSubscription, NewTopic, Partitioner, RouteCommand, SubscriptionChange, SubscriptionInfo, TopicId,
-    TopicName, TopicSettingsChange, TopicState,
+    ClusterMap, NewSubscription, NewTopic, RouteCommand, SubscriptionChange, SubscriptionInfo, TopicId, TopicName,
+    TopicSettingsChange, TopicState,
 };
 use quorate_proto::catalog::{self, SchemaBinding, TopicSettings};
 
 use crate::cluster::Cluster;
 use crate::original::Original;
-use crate::{Error, Result, UPGRADE_TARGET, owners};
+use crate::{Error, Result, owners};
 
 /// The limit of reconciliation rounds. Replacing a subscription takes four: deletion, creation, controls, Pub/Sub
 /// document. The rest allow for lost responses and concurrent mirrors.
@@ -87,13 +83,6 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
         let replication_factor = Some(self::replication_factor(replication_factor, target));
         let labels = labels.clone();
         let name = name_before_deletion(original, target).unwrap_or(name);
-        if (name.is_extended() || id.partitioner() != Partitioner::default())
-            && target.writable_level() < TOPIC_OPTIONS_LEVEL
-        {
-            return Err(Error::Refused(format!(
-                "its name or partitioner needs a higher feature level; {UPGRADE_TARGET}"
-            )));
-        }
         let topic = NewTopic {
             time_ms,
             request_id,
@@ -110,17 +99,10 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
     if !target.is_importing(copy.id) {
         return Ok(Vec::new());
     }
-    let mut wanted = original.map.topic_settings(&original.topic);
-    if target.writable_level() < JOBS_LEVEL {
-        if wanted.cleanup.unhandled == Unhandled::Keep {
-            return Err(Error::Refused(format!("it keeps unhandled jobs; {UPGRADE_TARGET}")));
-        }
-        wanted.cleanup.unhandled = Unhandled::default();
-    }
 
+    let wanted = original.map.topic_settings(&original.topic);
     let change = target.topic_settings(copy).change_to(wanted);
-    let next =
-        TopicSettingsChange { replication_factor: None, ..change }.next_import(&copy.name, target.writable_level());
+    let next = TopicSettingsChange { replication_factor: None, ..change }.next_import(&copy.name);
     Ok(Vec::from_iter(next.map(|change| ImportCommand::Change(copy.id, change))))
 }
 
@@ -151,10 +133,10 @@ pub(crate) fn subscriptions(original: &Original, target: &ClusterMap) -> Result<
             .collect::<Result<_>>()?;
     }
     if changes.is_empty() {
-        changes = controls(original, target)?;
-        changes.extend(numbered_settings(original, target)?);
+        changes = controls(original, target);
+        changes.extend(numbered_settings(original, target));
         changes.extend(share_groups(original, target));
-        changes.extend(schedules(original, target, copy.id)?);
+        changes.extend(schedules(original, target, copy.id));
     }
     if changes.is_empty() {
         changes = documents(original, target)?.into_iter().map(ImportChange::Document).collect();
@@ -164,28 +146,19 @@ pub(crate) fn subscriptions(original: &Original, target: &ClusterMap) -> Result<
 
 /// Plans the settings that the cluster map stores by number, such as a rate limit or whether a route skips unhealthy
 /// topics. Covers only the subscriptions that exist in the target already.
-fn numbered_settings(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange>> {
+fn numbered_settings(original: &Original, target: &ClusterMap) -> Vec<ImportChange> {
     let differing = original.subscriptions().filter_map(|it| {
-        let wanted = original.map.subscription_settings().get(&it.id);
+        let wanted = original.map.subscription_settings().get(&it.id).cloned().unwrap_or_default();
         let copy = target.subscription(it.name.as_str())?;
-        // A target that is being upgraded still gets the subscription, and a mirror adds these settings afterwards.
-        let mut wanted = wanted.cloned().unwrap_or_default();
-        wanted.retain(|setting, _| setting.level() < JOBS_LEVEL || target.writable_level() >= JOBS_LEVEL);
         (wanted != target.subscription_settings().get(&copy.id).cloned().unwrap_or_default())
             .then(|| ImportChange::Settings(it.name.clone(), wanted))
     });
-    let changes: Vec<_> = differing.collect();
-    if !changes.is_empty() && target.writable_level() < quorate_model::level::SETTINGS_LEVEL {
-        let why = "a subscription has a rate limit, or a route skips unhealthy topics";
-        return Err(Error::Refused(format!("{why}; {UPGRADE_TARGET}")));
-    }
-    Ok(changes)
+    differing.collect()
 }
 
-/// Plans the share groups of subscriptions that the target has. A target that is being upgraded gets them afterwards.
+/// Plans the share groups of subscriptions that the target has.
 fn share_groups(original: &Original, target: &ClusterMap) -> Vec<ImportChange> {
-    let groups = original.map.share_groups().iter().filter(|_| target.writable_level() >= SHARE_GROUPS_LEVEL);
-    let differing = groups.filter_map(|(id, group)| {
+    let differing = original.map.share_groups().iter().filter_map(|(id, group)| {
         if group.subscriptions.is_empty() {
             // A share group without subscriptions may begin to read any topic after a failover. Its settings say at
             // which record it begins, so they are copied too.
@@ -204,7 +177,7 @@ fn share_groups(original: &Original, target: &ClusterMap) -> Vec<ImportChange> {
 }
 
 /// Plans the schedules of a topic, in commands that each stay well within their size limit.
-fn schedules(original: &Original, target: &ClusterMap, copy: TopicId) -> Result<Vec<ImportChange>> {
+fn schedules(original: &Original, target: &ClusterMap, copy: TopicId) -> Vec<ImportChange> {
     let wanted = original.map.schedules();
     let present = target.schedules();
     let is_own = |name| wanted.get(name).is_some_and(|it| it.definition.topic == original.topic.id);
@@ -217,24 +190,20 @@ fn schedules(original: &Original, target: &ClusterMap, copy: TopicId) -> Result<
     let mut commands = Vec::<Vec<_>>::new();
     let mut bytes = 0;
     for (name, schedule) in changes {
-        if schedule.as_ref().is_some_and(|it| it.has_start()) && target.writable_level() < SCHEDULE_DETAILS_LEVEL {
-            return Err(Error::Refused(format!("the interval of schedule {name} has a start; {UPGRADE_TARGET}")));
-        }
         if commands.is_empty() || bytes > META_COMMAND_BYTES_MAX as u64 / 2 {
             commands.push(Vec::new());
             bytes = 0;
         }
         bytes += schedule.as_ref().map_or(name.as_str().len() as u64 * 2, |it| it.bytes(&name));
-        commands.last_mut().into_iter().zip([(name, schedule)]).for_each(|(command, change)| command.push(change));
+        if let Some(command) = commands.last_mut() {
+            command.push((name, schedule));
+        }
     }
-    if !commands.is_empty() && target.writable_level() < SCHEDULES_LEVEL {
-        return Err(Error::Refused(format!("it has schedules; {UPGRADE_TARGET}")));
-    }
-    Ok(commands.into_iter().map(ImportChange::Schedules).collect())
+    commands.into_iter().map(ImportChange::Schedules).collect()
 }
 
 /// Plans the pauses, circuit breakers and push destinations of subscriptions that the target has.
-fn controls(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange>> {
+fn controls(original: &Original, target: &ClusterMap) -> Vec<ImportChange> {
     let differing = original.subscriptions().filter_map(|it| {
         let mut wanted = original.map.controls(it.id).clone();
         let copy = target.subscription(it.name.as_str())?;
@@ -246,12 +215,7 @@ fn controls(original: &Original, target: &ClusterMap) -> Result<Vec<ImportChange
         }
         (wanted != *target.controls(copy.id)).then(|| ImportChange::Controls(it.name.clone(), wanted))
     });
-    let changes: Vec<_> = differing.collect();
-    if !changes.is_empty() && target.writable_level() < CONTROLS_LEVEL {
-        let why = "a subscription is paused, has a circuit breaker or pushes";
-        return Err(Error::Refused(format!("{why}; {UPGRADE_TARGET}")));
-    }
-    Ok(changes)
+    differing.collect()
 }
 
 /// Plans the creation or update of one subscription or route. Returns `None` if its copy is equal already.
@@ -335,13 +299,6 @@ fn decode_schema(bytes: &[u8]) -> catalog::Schema {
     catalog::Schema::decode(bytes).unwrap_or_default()
 }
 
-/// Whether a schema needs a higher feature level than the target has.
-pub(crate) fn is_too_new(target: &ClusterMap, schema: &[u8]) -> bool {
-    let schema = decode_schema(schema);
-    let own = if schema.compatibility == 0 { 0 } else { quorate_model::level::SCHEMA_FILES_LEVEL };
-    schema.revisions.iter().map(|it| it.level).fold(own, u32::max) > target.writable_level()
-}
-
 /// Whether importing a schema would remove revisions from a topic that takes publishes.
 pub(crate) fn removes_used_revisions(target: &ClusterMap, name: &str, wanted: &[u8]) -> bool {
     let mut open = target.topics.values().filter(|topic| !target.is_importing(topic.id));
@@ -367,15 +324,6 @@ fn documents(original: &Original, target: &ClusterMap) -> Result<Vec<CatalogComm
         owners.insert((Kind::Subscription, it.name.as_str()), Some(Owner::Subscription(it.id)));
     }
     let schema = binding(&original.map, name);
-    if schema.as_ref().is_some_and(|it| it.enforced) && target.writable_level() < quorate_model::level::SCHEMAS_LEVEL {
-        return Err(Error::Refused(format!("topic {name} enforces a schema; {UPGRADE_TARGET}")));
-    }
-    if schema.as_ref().and_then(|it| source.get(Kind::Schema, &it.name)).is_some_and(|it| is_too_new(target, &it.bytes))
-    {
-        return Err(Error::Refused(format!(
-            "the schema of topic {name} needs a higher feature level; {UPGRADE_TARGET}"
-        )));
-    }
     owners.extend(
         schema
             .iter()

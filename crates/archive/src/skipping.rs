@@ -2,14 +2,17 @@
 
 use std::ops::Range;
 
+use quorate_model::GroupId;
 use quorate_model::partition::import::Positions;
-use quorate_model::{ClusterMap, GroupId, Retention};
 use quorate_proto::v1::ExportedBatch;
 
 use crate::Result;
 use crate::cluster::{Cluster, Cursor};
 use crate::deletions::is_real;
-use crate::placeholders::{SKIP_OFFSETS_MAX, offsets_of};
+use crate::placeholders::offsets_of;
+
+/// The most offsets that a partition skips.
+pub const SKIP_OFFSETS_MAX: u64 = 100_000_000;
 
 /// The offsets that are skipped in addition to the estimate, for bursts.
 const MARGIN: u64 = 100_000;
@@ -25,9 +28,6 @@ const SAMPLE_OFFSETS: u64 = 1_000_000;
 /// log has fewer than [`SAMPLE_OFFSETS`] offsets or the copy is incomplete, and otherwise `FULL_SAMPLE_MS`.
 const SHORT_SAMPLE_MS: u64 = 3_600_000;
 const FULL_SAMPLE_MS: u64 = 10_000;
-
-/// The feature level from which retention doesn't count placeholders.
-const RETENTION_LEVEL: u32 = 3;
 
 /// The offsets that one partition skips.
 #[derive(Clone, Copy, Debug, Default)]
@@ -45,12 +45,6 @@ pub(crate) struct EstimateTimes {
     /// The source's end offset is known for this time.
     pub(crate) known_ms: Option<u64>,
     pub(crate) now_ms: u64,
-}
-
-/// Whether a topic can skip offsets. Older nodes count placeholders towards a limit on size, and would remove the real
-/// messages before them.
-pub(crate) fn is_possible(retention: &Retention, target: &ClusterMap) -> bool {
-    target.writable_level() >= RETENTION_LEVEL || (retention.messages.is_none() && retention.bytes.is_none())
 }
 
 /// A sample of a source's rate: the number of its newest messages, and when the first of them was appended.

@@ -15,10 +15,8 @@ use crate::run::{Partition, Run};
 use crate::{Error, Result, Store, each};
 
 /// How long a run waits for open Kafka transactions. One that was committed before the run ends in its partitions
-/// within seconds, so the run then leaves out those still open. A node of an older version can't leave them out, so
-/// there the run waits a little longer than the longest timeout of a transaction.
-const TRANSACTION_WAIT: TransactionWait =
-    TransactionWait::Now { skip_after: Duration::from_secs(5), fail_after: Duration::from_secs(16 * 60) };
+/// within seconds, so the run then leaves out those still open.
+const TRANSACTION_WAIT: TransactionWait = TransactionWait::Now { skip_after: Duration::from_secs(5) };
 
 /// The limit on two kinds of attempts: to take a cut while topics are being deleted or changed, and to copy a cut's
 /// messages before a queue frees them.

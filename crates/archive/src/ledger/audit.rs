@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_client::{Client, PartitionStatus, TopicDetails};
+use quorate_client::{Client, PartitionStatus};
 use serde::Serialize;
 
 use super::checkpoint::Checkpoint;
@@ -107,7 +107,7 @@ impl Audit {
 /// If the ledger is damaged, is of another topic or contradicts `since`; if the cluster or the store fails.
 pub async fn audit(client: &Client, store: &Store, key: &Key, topic: &str, since: &[Checkpoint]) -> Result<Vec<Audit>> {
     let secret = key.salt_secret()?;
-    let TopicDetails { topic, removed_before_offsets, .. } = client.topics().describe(topic).await?;
+    let topic = client.topics().get(topic).await?;
     let is_foreign = |old: &&Checkpoint| old.origin.topic != topic.name || old.origin.partition >= topic.partitions;
     if let Some(old) = since.iter().find(is_foreign) {
         return Err(refused(format!("the checkpoint of {} is of no partition of {}", old.origin, topic.name)));
@@ -126,7 +126,7 @@ pub async fn audit(client: &Client, store: &Store, key: &Key, topic: &str, since
         for old in since {
             log.consistency(old).await?;
         }
-        let removed_before = removed_before_offsets.get(status.partition as usize).copied().unwrap_or_default();
+        let removed_before = topic.removed_before_offsets.get(status.partition as usize).copied().unwrap_or_default();
         compare(&Source::new(client, secret, log.checkpoint.origin.clone(), status), &mut log, removed_before, u64::MAX)
             .await
     };

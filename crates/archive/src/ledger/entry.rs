@@ -6,7 +6,7 @@ use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use quorate_client::MessageDetails;
+use quorate_client::ReceivedMessage;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::checkpoint::Origin;
@@ -45,15 +45,14 @@ pub struct ProvenMessage {
     pub data: Bytes,
 }
 
-impl From<MessageDetails> for ProvenMessage {
-    fn from(details: MessageDetails) -> Self {
-        let MessageDetails { message, publisher_id, .. } = details;
+impl From<ReceivedMessage> for ProvenMessage {
+    fn from(message: ReceivedMessage) -> Self {
         Self {
             publish_time_ms: message.publish_time_ms,
             deliver_at_ms: message.deliver_at_ms.unwrap_or(0),
             expire_at_ms: message.expire_at_ms.unwrap_or(0),
             priority: message.priority,
-            publisher_id: publisher_id.as_deref().unwrap_or_default().to_owned(),
+            publisher_id: message.publisher_id.as_deref().unwrap_or_default().to_owned(),
             ordering_key: message.ordering_key().to_owned(),
             attributes: message.attributes.into_iter().collect(),
             data: message.data,

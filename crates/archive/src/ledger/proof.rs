@@ -56,11 +56,11 @@ pub async fn prove(
     since: Option<&Checkpoint>,
 ) -> Result<Proof> {
     let secret = key.salt_secret()?;
-    let details = client.messages().describe(message_id).await?;
-    let id = details.message_id;
-    let topic = details.topic.to_string();
-    let partition = details.partition;
-    let offset = details.offset;
+    let received = client.messages().get(message_id).await?;
+    let id = received.message_id;
+    let topic = received.topic.to_string();
+    let partition = received.partition;
+    let offset = received.offset;
 
     let log = Log::open(Directory::new(store, &topic, partition), key).await?;
     let mut log = log.ok_or_else(|| refused(format!("{} has no ledger of {topic}/{partition}", store.location)))?;
@@ -76,7 +76,7 @@ pub async fn prove(
         return fault("isn't signed yet; try again after the next round of `quorate ledger run`");
     }
 
-    let message = ProvenMessage::from(details);
+    let message = ProvenMessage::from(received);
     let salt = salt(secret, &log.checkpoint.origin, offset);
     let signed = log.leaf(offset).await?;
     if signed == leaf_hash(&missed(offset)) {

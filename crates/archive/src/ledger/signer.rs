@@ -130,9 +130,8 @@ impl<'a> Signer<'a> {
     /// [transient](is_transient) failure of one partition is in [`Progress::error`] instead.
     pub async fn round(&mut self) -> Result<Vec<Progress>> {
         let context = &self.context;
-        let details = self.context.client.topics().describe(&self.topic).await?;
-        let is_compacted = details.compaction.is_some_and(|it| it.started);
-        let topic = details.topic;
+        let topic = self.context.client.topics().get(&self.topic).await?;
+        let is_compacted = topic.compaction.is_some_and(|it| it.started);
         if is_compacted
             && self.logs.is_empty()
             && Directory::new(context.store, &topic.name, 0).get(CHECKPOINT).await?.is_none()

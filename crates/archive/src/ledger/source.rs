@@ -129,7 +129,7 @@ impl<'a> Source<'a> {
             if let Some(follower) = follower {
                 reader = reader.from_nth_follower(follower);
             }
-            let mut reader = reader.build().await?.with_details();
+            let mut reader = reader.build().await?;
             while next < offsets.end
                 && let Some(message) = reader.try_next().await?.filter(|message| message.offset < offsets.end)
             {

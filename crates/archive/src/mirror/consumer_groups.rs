@@ -7,7 +7,7 @@ use quorate_model::PartitionId;
 use super::follower::Link;
 use crate::Result;
 use crate::cut::Cut;
-use crate::group_offsets::{ByCoordinator, GroupOffsets, is_unsupported};
+use crate::group_offsets::{ByCoordinator, GroupOffsets};
 use crate::original::Original;
 
 /// The offsets that this process has written, by coordinator. The mirror removes only offsets that it has written
@@ -34,13 +34,8 @@ impl WrittenOffsets {
                 Ok(offsets) => self.write(link, *index, offsets, &ends, rewrites).await,
                 Err(_) => Ok(()),
             };
-            match offsets.as_ref().and(written.as_ref()) {
-                Err(error) if is_unsupported(error) => {
-                    let why = "the target has nodes of an older release";
-                    return (link.report)(format!("the offsets of consumer groups aren't synced: {why}"));
-                }
-                Err(error) => (link.report)(format!("the offsets of some consumer groups aren't synced: {error}")),
-                Ok(()) => {}
+            if let Err(error) = offsets.as_ref().and(written.as_ref()) {
+                (link.report)(format!("the offsets of some consumer groups aren't synced: {error}"));
             }
         }
     }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_model::level::GAPS_LEVEL;
 use quorate_model::{ClusterId, GroupId, Reason, TopicId};
 use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, ExportedBatch, SourceMarks};
 use tokio::sync::{Semaphore, watch};
@@ -11,13 +10,13 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Options;
-use crate::blobs::NamedBlobs;
+use crate::blobs::{NO_BLOB_STORE, NamedBlobs};
 use crate::blocks::is_block;
 use crate::cluster::{Cluster, Cursor, Exported};
 use crate::import::Importer;
 use crate::placeholders::last_gap;
 use crate::removals::{is_outrun, is_overtaken, may_revive};
-use crate::{Error, Result, UPGRADE_TARGET};
+use crate::{Error, Result};
 
 /// The range of the polling interval at the end of a log. It doubles while the partition is idle.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -36,36 +35,24 @@ pub(super) struct Link {
     pub(super) target: Cluster,
     pub(super) target_id: Option<ClusterId>,
     pub(super) options: Options,
-    /// The clusters' abilities at the last sync.
-    pub(super) abilities: watch::Sender<Abilities>,
+    /// Each sync updates this, because a restart can give a cluster a store.
+    pub(super) blob_stores: watch::Sender<BlobStores>,
     /// Limits the number of exported pages in memory.
     pub(super) page_permits: Semaphore,
     pub(super) report: Box<dyn Fn(String) + Send + Sync>,
 }
 
-/// The features that the two clusters support. They change during an upgrade.
+/// Which of the two clusters have a store for blobs.
 #[derive(Clone, Copy)]
-pub(super) struct Abilities {
-    /// Whether the target can store gaps, and remove the messages before an offset.
-    has_gaps: bool,
-    /// The source's [`Exported::has_blob_store`].
-    source_blobs: Option<bool>,
-    /// Why the target can't store blobs; `None` if it can.
-    blob_refusal: Option<&'static str>,
+pub(super) struct BlobStores {
+    /// Without a store, the source's messages name no blobs.
+    pub(super) at_source: bool,
+    at_target: bool,
 }
 
-impl Abilities {
+impl BlobStores {
     pub(super) fn of(source: &Exported, target: &Exported) -> Self {
-        Self {
-            has_gaps: target.map.writable_level() >= GAPS_LEVEL,
-            source_blobs: source.has_blob_store,
-            blob_refusal: target.why_no_blobs(),
-        }
-    }
-
-    /// Whether the source's messages may name blobs.
-    pub(super) fn has_blobs(self) -> bool {
-        self.source_blobs != Some(false)
+        Self { at_source: source.has_blob_store, at_target: target.has_blob_store }
     }
 }
 
@@ -176,14 +163,13 @@ impl Link {
     /// that the copy lacks, or because the copy is being promoted.
     async fn copy(&self, pair: &Pair, has_begun: &mut bool, progress: &watch::Sender<Option<Progress>>) -> Result<()> {
         let Some((mut cursor, marks)) = self.find_start(pair).await? else { return Ok(()) };
-        let mut importer = Importer::new(&self.target, pair.to, cursor.offset, None);
+        let mut importer = Importer::new(&self.target, pair.to, cursor.offset);
         let mut pause = PAUSE_MIN;
         let mut bounds = (0, 0);
 
         loop {
             let permit = self.page_permits.acquire().await;
-            let abilities = *self.abilities.borrow();
-            let Some(mut page) = self.read_page(pair, cursor, marks, abilities).await? else { return Ok(()) };
+            let Some(mut page) = self.read_page(pair, cursor, marks).await? else { return Ok(()) };
             // The removals are recorded before the copy changes, so that a sync also sees them if the import fails.
             progress.send_modify(|progress| progress.get_or_insert_default().note_removals(cursor.offset, &page));
 
@@ -196,7 +182,7 @@ impl Link {
                 importer.end = page.log_start_offset;
             }
             if let Some(next) = page.batches.last().map(Cursor::after) {
-                self.append(pair, &mut importer, std::mem::take(&mut page.batches), abilities).await?;
+                self.append(pair, &mut importer, std::mem::take(&mut page.batches)).await?;
                 cursor = next;
                 pause = PAUSE_MIN;
             }
@@ -209,7 +195,7 @@ impl Link {
                 page.append_offset.filter(|_| cursor.offset >= page.end_offset).unwrap_or(cursor.offset);
             let pending_end = if append_offset > importer.end { append_offset } else { 0 };
             let wanted = (page.removed_before_offset.min(importer.end), pending_end);
-            if abilities.has_gaps && std::mem::replace(&mut bounds, wanted) != wanted {
+            if std::mem::replace(&mut bounds, wanted) != wanted {
                 importer.set_bounds(wanted.0, wanted.1).await?;
             }
 
@@ -245,7 +231,7 @@ impl Link {
         let mut marks = present.source.unwrap_or_default();
         let source_marks =
             SourceMarks { compacted_offset: source.compacted_offset, freeing_rounds: source.freeing_rounds };
-        if present.end_offset == present.log_start_offset && marks != source_marks && self.abilities.borrow().has_gaps {
+        if present.end_offset == present.log_start_offset && marks != source_marks {
             self.target.set_source_marks(to, source_marks).await?;
             marks = source_marks;
         }
@@ -259,19 +245,15 @@ impl Link {
         pair: &Pair,
         cursor: Cursor,
         marks: SourceMarks,
-        abilities: Abilities,
     ) -> Result<Option<ExportPartitionResponse>> {
         let request = ExportPartitionRequest {
-            reads_gaps: abilities.has_gaps,
-            reads_blocks: abilities.has_gaps,
             seen_compacted_offset: marks.compacted_offset,
             copy_id: self.source.copy_id,
             ..cursor.request(pair.from)
         };
         match self.source.archive().export_partition(request).await {
             Err(error) if error.is(Reason::CompactedPast) => {
-                let remedy = if abilities.has_gaps { COPY_AGAIN } else { UPGRADE_TARGET };
-                (self.report)(format!("{}: stopped: {error}; {remedy}", pair.label));
+                (self.report)(format!("{}: stopped: {error}; {COPY_AGAIN}", pair.label));
                 Ok(None)
             }
             page => Ok(Some(page?)),
@@ -281,19 +263,12 @@ impl Link {
     /// Appends batches, each after copying the blobs that it names. The target's clean-up deletes a blob that no
     /// message has named during its grace period. So a batch with blobs is appended at once, and its blobs are checked
     /// again afterwards.
-    async fn append(
-        &self,
-        pair: &Pair,
-        importer: &mut Importer<'_>,
-        batches: Vec<ExportedBatch>,
-        abilities: Abilities,
-    ) -> Result<()> {
+    async fn append(&self, pair: &Pair, importer: &mut Importer<'_>, batches: Vec<ExportedBatch>) -> Result<()> {
         let mut batches = batches.into_iter().peekable();
         let mut step = Vec::new();
         while let Some(batch) = batches.next() {
             let mut named = NamedBlobs::default();
-            let end = Cursor::after(&batch).offset;
-            if abilities.has_blobs() {
+            if self.blob_stores.borrow().at_source {
                 named.add_batch(&batch);
             }
             step.push(batch);
@@ -301,12 +276,7 @@ impl Link {
                 continue;
             }
             self.copy_blobs(&pair.label, pair.topic, &named).await?;
-            if abilities.has_gaps {
-                importer.append(std::mem::take(&mut step)).await?;
-            } else {
-                self.target.append(pair.to, std::mem::take(&mut step)).await?;
-                importer.end = end;
-            }
+            importer.append(std::mem::take(&mut step)).await?;
             self.copy_blobs(&pair.label, pair.topic, &named).await?;
         }
         Ok(())
@@ -330,16 +300,13 @@ impl Link {
 
     /// Copies the blobs that the target lacks. Reports those that can't be copied.
     pub(super) async fn copy_blobs(&self, label: &str, topic: TopicId, named: &NamedBlobs) -> Result<()> {
-        let Abilities { source_blobs, blob_refusal, .. } = *self.abilities.borrow();
+        if !named.0.is_empty() && !self.blob_stores.borrow().at_target {
+            (self.report)(format!("{label}: the payloads of blobs aren't copied: {NO_BLOB_STORE}"));
+            return Ok(());
+        }
+
         for blob in named.0.keys() {
-            if let Some(why) = blob_refusal {
-                (self.report)(format!("{label}: the payloads of blobs aren't copied: {why}"));
-                break;
-            }
-            // A source of an older release exports no blobs. The blob is then read through the target, which may use
-            // the same object store as the source.
-            let holder = if source_blobs.is_some() { &self.source } else { &self.target };
-            match self.target.import_blob(topic, blob, holder.read_blob(blob)).await {
+            match self.target.import_blob(topic, blob, self.source.read_blob(blob)).await {
                 Err(Error::BlobLost(why)) => (self.report)(format!("{label}: a blob isn't copied: {why}")),
                 imported => imported?,
             }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use quorate_client::Client;
-use quorate_model::level::GAPS_LEVEL;
 use quorate_model::meta::catalog::{Kind, Owner};
 use quorate_model::partition::import::Positions;
 use quorate_model::{ClusterMap, GroupId, PartitionId, Reason, SubscriptionName, TopicName, TopicState};
@@ -14,7 +13,7 @@ use super::{Status, status};
 use crate::cluster::{Cluster, groups};
 use crate::original::Original;
 use crate::owners::owners_in;
-use crate::placeholders::{Placeholders, last_gap};
+use crate::placeholders::{self, last_gap};
 use crate::skipping::{self, EstimateTimes, Skip};
 use crate::{Error, Result, Selection, Sender, catalog, each, senders};
 
@@ -39,8 +38,6 @@ pub struct Promoted {
     pub skipped_offsets: u64,
     /// Topics whose new messages may get the ids and offsets of messages that weren't mirrored.
     pub reusing_ids: Vec<TopicName>,
-    /// Whether some topics couldn't skip offsets, because the cluster is below feature level 3.
-    pub needs_upgrade: bool,
     /// Topics that [`promotions`] won't list, because the catalog is full.
     pub unrecorded: Vec<TopicName>,
     /// The subscriptions that deliver nothing, because they are paused or an owner lacks a permission.
@@ -94,9 +91,6 @@ pub async fn promote(
     let PromotionOptions { force, skip_offsets, paused } = options;
     let cluster = Cluster::new(target);
     let (map, _) = cluster.map().await?;
-    if paused {
-        senders::check_can_pause(&map)?;
-    }
 
     let all = Original::all(&map, None);
     topics.check("topic", all.iter().map(|it| &it.name))?;
@@ -116,9 +110,7 @@ pub async fn promote(
         let Some(copy) = mirrored.iter().find(|it| it.name == row.topic) else { continue };
         let topic = &copy.topic;
         let synced_ms = row.synced_ms;
-        let wanted = if copy.skips(skip_offsets, &map) { skip_offsets } else { Some(0) };
-        promoted.needs_upgrade |= wanted != skip_offsets;
-        let gaps = topic.partition_ids().map(|(id, it)| finish(&cluster, &map, id, it.group, wanted, synced_ms));
+        let gaps = topic.partition_ids().map(|(id, it)| finish(&cluster, &map, id, it.group, skip_offsets, synced_ms));
         let mut gaps = each(gaps).await?;
         gaps.sort_unstable_by_key(|it| it.partition);
         row.end_offsets = gaps.iter().map(|gap| gap.offsets.start).collect();
@@ -129,7 +121,7 @@ pub async fn promote(
         }
 
         let (map, promoted_ms) = cluster.map().await?;
-        cluster.raise_leader_epochs(&map, topic.id, promoted_ms).await?;
+        cluster.raise_leader_epochs(topic.id, promoted_ms).await?;
         catalog::restart_clocks(&cluster, &map, topic, promoted_ms).await?;
         let record = Record { promoted_ms, synced_ms: row.synced_ms, end_offsets: row.end_offsets.clone() };
         if !store_record(&cluster, &map, topic, &record).await? {
@@ -193,8 +185,7 @@ struct Gap {
     is_too_short: bool,
 }
 
-/// Ends the import of a partition, and skips offsets. Below feature level 4 it appends placeholders for them. It also
-/// completes the placeholders of an interrupted promotion.
+/// Ends the import of a partition, and skips offsets. The placeholders of an interrupted promotion count as skipped.
 async fn finish(
     cluster: &Cluster,
     map: &ClusterMap,
@@ -203,23 +194,18 @@ async fn finish(
     wanted: Option<u64>,
     synced_ms: Option<u64>,
 ) -> Result<Gap> {
-    let filler = Placeholders::new(cluster, map, id, group);
-    let mut log = cluster.offsets(group).await?;
-    let mut gap = last_gap(cluster, map.id, group, &log).await?;
+    let log = cluster.offsets(group).await?;
+    let gap = last_gap(cluster, map.id, group, &log).await?;
     let copied = log.log_start_offset..gap.as_ref().map_or(log.end_offset, |gap| gap.start);
     let times = EstimateTimes { copied_ms: synced_ms, known_ms: synced_ms, now_ms: log.time_ms };
     let Skip { count, is_too_low } = skipping::decide(cluster, group, copied, None, wanted, times).await?;
-    while gap.is_none() && !log.finished && count > 0 && map.writable_level() < GAPS_LEVEL {
-        // A running mirror may append before the placeholders do. The loop's next pass then finds no gap and tries
-        // again, before anything is marked as deleted.
-        filler.begin(log.end_offset, count).await?;
-        log = cluster.offsets(group).await?;
-        gap = last_gap(cluster, map.id, group, &log).await?;
-    }
+
     if let Some(gap) = gap.as_ref().filter(|_| !log.finished) {
-        filler.extend(gap.clone(), gap.start + count).await?;
+        placeholders::mark_deleted(cluster, group, gap).await?;
     }
-    cluster.finish(group, if gap.is_some() || log.finished { 0 } else { count }).await?;
+    let filled = gap.as_ref().map_or(0, |gap| gap.end - gap.start);
+    cluster.finish(group, if log.finished { 0 } else { count.saturating_sub(filled) }).await?;
+
     let log = cluster.offsets(group).await?;
     let offsets = gap.map_or(log.end_offset, |gap| gap.start)..log.append_offset.unwrap_or(log.end_offset);
     Ok(Gap { partition: id.index, offsets, is_too_short: is_too_low })

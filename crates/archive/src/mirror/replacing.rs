@@ -9,14 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::level::REWRITE_KINDS_LEVEL;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{ClusterMap, GroupId, Offset, PartitionId};
 use quorate_proto::v1::{ExportPartitionRequest, ExportPartitionResponse, SourceMarks};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::follower::{COPY_AGAIN, Link, Pair};
+use super::follower::{Link, Pair};
 use super::pairs;
 use super::sync_plan::{PartitionSync, SyncPlan};
 use crate::blobs::NamedBlobs;
@@ -26,7 +25,7 @@ use crate::deletions::Deletions;
 use crate::original::Original;
 use crate::removals::{is_outrun, is_overtaken, may_revive};
 use crate::replacement::Replacement;
-use crate::{Error, Result, UPGRADE_TARGET};
+use crate::{Error, Result};
 
 /// A mirror takes over another mirror's replacement once that has made no progress for this time. It also waits this
 /// long for the copy to catch up before it finishes a replacement.
@@ -61,7 +60,7 @@ impl Replacements {
             let Some(cut) = cut.get(&from) else { continue };
             if let Entry::Vacant(unchecked) = self.0.entry(to) {
                 let id = PartitionId::new(original.topic.id, index);
-                let deletions = deletions_for_replacement(link, original, target, id, to, cut, written).await?;
+                let deletions = deletions_for_replacement(link, target, id, to, cut, written).await?;
                 let task = deletions.map(|deletions| {
                     let pair = Pair { label: format!("{}/{index}", original.name), topic: id.topic, from, to };
                     let link = Arc::clone(link);
@@ -84,7 +83,6 @@ impl Replacements {
 /// deletions that the new log must leave out. Fails if the partition can't be synced now.
 async fn deletions_for_replacement(
     link: &Link,
-    original: &Original,
     target: &ClusterMap,
     id: PartitionId,
     to: GroupId,
@@ -93,7 +91,6 @@ async fn deletions_for_replacement(
 ) -> Result<Option<Deletions>> {
     let sync = PartitionSync {
         cut,
-        can_replace: target.writable_level() >= REWRITE_KINDS_LEVEL,
         copy_compacts: target.cleanup(id.topic).compacts,
         written_positions: written.positions.get(&to),
         written_freeing_rounds: written.freeing_rounds.get(&to).copied().unwrap_or(0),
@@ -112,11 +109,6 @@ async fn deletions_for_replacement(
         SyncPlan::WaitForCompaction => {
             Err(Error::Source(format!("it waits for the end of a compaction in partition {}", id.index)))
         }
-        SyncPlan::UpgradeTarget => Err(Error::Source(format!(
-            "a deletion in partition {} may uncover an older value in the copy of {}; {COPY_AGAIN}, or \
-             {UPGRADE_TARGET}",
-            id.index, original.name
-        ))),
     }
 }
 
@@ -155,7 +147,7 @@ impl Link {
             }
 
             compacted_offset = compacted_offset.max(page.compacted_offset);
-            if self.abilities.borrow().has_blobs() {
+            if self.blob_stores.borrow().at_source {
                 // The target may have deleted the blob of a record that its own compaction had removed.
                 let mut named = NamedBlobs::default();
                 page.batches.iter().for_each(|batch| named.add_batch(batch));

@@ -1,7 +1,6 @@
 //! The status of mirrors, which is available while the source is gone.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_model::TopicName;
@@ -25,19 +24,6 @@ pub struct Status {
     pub messages_behind: Option<u64>,
     /// By partition, the first offset that the copy lacks.
     pub end_offsets: Vec<u64>,
-}
-
-/// Lists the read-only copies by name, with the time since their last sync, if any. Reads only the cluster map.
-///
-/// # Errors
-/// If the cluster doesn't answer.
-pub async fn copies(target: &Client) -> Result<BTreeMap<String, Option<Duration>>> {
-    let (map, now_ms) = Cluster::new(target).map().await?;
-    let copies = map.topics.values().filter_map(|topic| {
-        let synced_ms = map.imports.get(&topic.id).filter(|it| !it.is_finished)?.synced_ms;
-        Some((topic.name.to_string(), (synced_ms > 0).then(|| Duration::from_millis(now_ms.saturating_sub(synced_ms)))))
-    });
-    Ok(copies.collect())
 }
 
 /// Lists the topics that are mirrored or being restored.

@@ -26,8 +26,6 @@ use crate::removals::has_missed_deletions;
 pub(super) struct PartitionSync<'a> {
     /// The source's offsets and positions.
     pub(super) cut: &'a ExportPartitionResponse,
-    /// Whether the target's feature level allows replacing a log.
-    pub(super) can_replace: bool,
     /// Whether compaction is enabled for the copy's topic.
     pub(super) copy_compacts: bool,
     /// The positions that this process last wrote to the copy; `None` if it doesn't remember any.
@@ -46,8 +44,6 @@ pub(super) enum SyncPlan {
     ReplaceLog,
     /// The source's running compaction may have overlooked a new deletion. A sync after its end decides.
     WaitForCompaction,
-    /// The copy's log must be replaced, but the target's feature level is too low for that.
-    UpgradeTarget,
 }
 
 impl PartitionSync<'_> {
@@ -90,10 +86,8 @@ impl PartitionSync<'_> {
             SyncPlan::WaitForCompaction
         } else if !is_covered || has_same_records {
             SyncPlan::KeepLog
-        } else if self.can_replace {
-            SyncPlan::ReplaceLog
         } else {
-            SyncPlan::UpgradeTarget
+            SyncPlan::ReplaceLog
         })
     }
 
@@ -102,9 +96,7 @@ impl PartitionSync<'_> {
         // Missed deletions are no reason to replace the log of a queue's copy. That log keeps jobs which the copy's
         // positions still need, and which the source may have freed.
         let frees_acknowledged = self.cut.needed_offset.is_some();
-        self.can_replace
-            && !frees_acknowledged
-            && has_missed_deletions(self.cut.freeing_rounds, self.written_freeing_rounds)
+        !frees_acknowledged && has_missed_deletions(self.cut.freeing_rounds, self.written_freeing_rounds)
     }
 }
 
@@ -124,7 +116,7 @@ mod tests {
     use quorate_model::{ClusterMap, PartitionId, TopicId};
     use quorate_proto::v1::SourceMarks;
 
-    use super::SyncPlan::{KeepLog, ReplaceLog, UpgradeTarget, WaitForCompaction};
+    use super::SyncPlan::{KeepLog, ReplaceLog, WaitForCompaction};
     use super::*;
 
     /// A log that is compacted up to `compacted_offset`, and has the offsets `deleted` as deleted.
@@ -144,13 +136,7 @@ mod tests {
 
     /// The first sync of a compacted topic by a mirror that has just started.
     fn sync(cut: &ExportPartitionResponse) -> PartitionSync<'_> {
-        PartitionSync {
-            cut,
-            can_replace: true,
-            copy_compacts: true,
-            written_positions: None,
-            written_freeing_rounds: 0,
-        }
+        PartitionSync { cut, copy_compacts: true, written_positions: None, written_freeing_rounds: 0 }
     }
 
     /// Takes both steps of the decision. Returns `None` if the first step needs no state of the copy.
@@ -217,14 +203,6 @@ mod tests {
     }
 
     #[test]
-    fn a_target_that_cannot_replace_logs_must_be_upgraded_only_if_it_needs_a_replacement() {
-        for (deleted, expected) in [(49, UpgradeTarget), (50, KeepLog)] {
-            let cut = log(50, &[deleted]);
-            assert_eq!(decide(PartitionSync { can_replace: false, ..sync(&cut) }, &log(0, &[])), Some(expected));
-        }
-    }
-
-    #[test]
     fn a_copy_that_is_two_freeing_rounds_behind_is_replaced_even_without_compaction() {
         let cut = ExportPartitionResponse { freeing_rounds: 5, ..log(0, &[]) };
         let uncompacted = PartitionSync { copy_compacts: false, ..sync(&cut) };
@@ -236,12 +214,8 @@ mod tests {
     }
 
     #[test]
-    fn missed_freeing_rounds_replace_neither_a_queue_nor_the_log_of_an_older_target() {
-        let copy = log(0, &[]);
-        let topic = ExportPartitionResponse { freeing_rounds: 5, ..log(0, &[60]) };
-        assert_eq!(decide(PartitionSync { can_replace: false, ..sync(&topic) }, &copy), Some(KeepLog));
-
-        let queue = ExportPartitionResponse { needed_offset: Some(0), ..topic };
-        assert_eq!(decide(sync(&queue), &copy), Some(KeepLog));
+    fn missed_freeing_rounds_do_not_replace_the_log_of_a_queue() {
+        let queue = ExportPartitionResponse { freeing_rounds: 5, needed_offset: Some(0), ..log(0, &[60]) };
+        assert_eq!(decide(sync(&queue), &log(0, &[])), Some(KeepLog));
     }
 }

@@ -7,7 +7,7 @@ use futures::StreamExt;
 use quorate_model::{ClusterMap, GroupId, Offset};
 
 use super::{Damage, Restorer};
-use crate::blobs::{Blob, NamedBlobs};
+use crate::blobs::{Blob, NO_BLOB_STORE, NamedBlobs};
 use crate::cluster::{Exported, groups};
 use crate::original::Original;
 use crate::run::Partition;
@@ -70,7 +70,6 @@ impl Restorer<'_> {
     /// Lists the blobs that the messages of these topics name, and checks which of them can be imported.
     pub(super) async fn find_blobs<'a>(&self, originals: &'a [Original], target: &Exported) -> Result<FoundBlobs<'a>> {
         let mut found = FoundBlobs::default();
-        let refusal = target.why_no_blobs();
         let partitions = originals.iter().flat_map(|it| (0..).zip(groups(&it.topic)).map(move |at| (it, at)));
         let lists =
             each(partitions.map(async |(original, (index, group))| Ok((original, index, self.blobs_of(group).await))));
@@ -82,10 +81,11 @@ impl Restorer<'_> {
             }
         }
 
-        if let Some(why) = refusal {
+        if !target.has_blob_store {
             let count =
                 all.iter().filter(|(.., it)| matches!(it.content, Content::Files(_) | Content::NotCopied(_))).count();
-            found.warning = (count > 0).then(|| format!("the payloads of {count} blobs aren't restored: {why}"));
+            found.warning =
+                (count > 0).then(|| format!("the payloads of {count} blobs aren't restored: {NO_BLOB_STORE}"));
             return Ok(found);
         }
 

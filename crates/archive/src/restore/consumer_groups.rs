@@ -7,7 +7,7 @@ use quorate_model::TopicState;
 
 use super::Restorer;
 use crate::cluster::groups;
-use crate::group_offsets::{GroupOffsets, is_unsupported};
+use crate::group_offsets::GroupOffsets;
 use crate::original::Original;
 use crate::{Error, Result};
 
@@ -46,12 +46,7 @@ impl Restorer<'_> {
             }
         }
 
-        match self.target.import_group_offsets(&all, &GroupOffsets::default()).await {
-            Err(error) if is_unsupported(&error) => {
-                notes.push("the offsets of consumer groups: the cluster has nodes of an older release".to_owned());
-                Ok((0, notes))
-            }
-            imported => imported.map(|()| (all.0.len() as u64, notes)),
-        }
+        self.target.import_group_offsets(&all, &GroupOffsets::default()).await?;
+        Ok((all.0.len() as u64, notes))
     }
 }

@@ -5,14 +5,13 @@
 
 use std::time::Duration;
 
-use quorate_model::level::REWRITE_KINDS_LEVEL;
 use quorate_proto::v1::{ExportPartitionResponse, SourceMarks};
 
 use super::partition::{PartitionRestore, segments};
 use crate::deletions::Deletions;
 use crate::removals::has_missed_deletions;
 use crate::replacement::Replacement;
-use crate::{Error, Result, UPGRADE_TARGET};
+use crate::{Error, Result};
 
 /// Whether the messages that an earlier attempt has imported into `copy` must be replaced. The run that is restored now
 /// begins at the offset `run_start`. `run` says how far the source had compacted at the time of that run, and how many
@@ -36,13 +35,6 @@ impl PartitionRestore<'_> {
         if !needs_replacement(marks, first.start, &self.present) {
             let stored = self.present.source.unwrap_or_default();
             return if marks == stored { Ok(()) } else { target.set_source_marks(self.to, marks).await };
-        }
-        if self.map.writable_level() < REWRITE_KINDS_LEVEL {
-            return Err(Error::Refused(format!(
-                "{}/{}: an earlier attempt may have imported messages that this run has removed; delete the topic and \
-                 restore again, or {UPGRADE_TARGET}",
-                self.original.name, self.id.index
-            )));
         }
 
         let mut replacement = Replacement::begin(target, self.to, deletions, Duration::ZERO).await?;

@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-use quorate_model::level::GAPS_LEVEL;
 use quorate_model::partition::import::Positions;
 use quorate_model::{ClusterMap, GroupId, Offset, PartitionId, RecordBatch};
 use quorate_proto::v1::{ExportPartitionResponse, ExportedBatch};
@@ -12,10 +11,9 @@ use crate::cluster::Cursor;
 use crate::deletions::{Deletions, is_real};
 use crate::import::Importer;
 use crate::original::Original;
-use crate::placeholders::{self, Placeholders, SKIP_OFFSETS_MAX};
 use crate::run::{Partition, Segment};
-use crate::skipping::{self, EstimateTimes, Sample, Skip};
-use crate::{Error, Result, UPGRADE_TARGET, blocks};
+use crate::skipping::{self, EstimateTimes, SKIP_OFFSETS_MAX, Sample, Skip};
+use crate::{Error, Result, blocks, placeholders};
 
 /// The result of restoring one partition.
 #[derive(Default)]
@@ -49,7 +47,7 @@ pub(super) struct PartitionRestore<'a> {
     pub(super) restorer: &'a Restorer<'a>,
     pub(super) original: &'a Original,
     /// The target's cluster map.
-    pub(super) map: &'a ClusterMap,
+    map: &'a ClusterMap,
     /// The partition's Raft group in the backup.
     from: GroupId,
     /// The id and the Raft group of the copy.
@@ -125,24 +123,21 @@ impl PartitionRestore<'_> {
             return Ok(());
         }
 
-        // An interrupted attempt may have left placeholders that aren't marked as deleted yet.
-        let filler = Placeholders::new(target, map, id, to);
         let interrupted = placeholders::last_gap(target, map.id, to, &self.present).await?;
-        self.check_gaps(interrupted.as_ref())?;
-        if let Some(gap) = interrupted.clone() {
-            filler.extend(gap, 0).await?;
+        if let Some(gap) = &interrupted {
+            self.check_placeholders(gap)?;
+            placeholders::mark_deleted(target, to, gap).await?;
         }
 
         target.start_at(to, first.start).await?;
-        let has_real_gaps = self.has_real_gaps();
         let deletions = Deletions::new(id, map, before.map_or_else(Vec::new, |_| positions.deleted.clone()));
-        if has_real_gaps && let Err(error) = self.match_run(&deletions).await {
+        if let Err(error) = self.match_run(&deletions).await {
             outcome.damage.push(self.damage(error, Some(first.start..self.present.end_offset))?);
             return Ok(());
         }
 
         let resumed_at = self.present.end_offset.max(first.start);
-        let mut importer = Importer::new(target, to, resumed_at, (!has_real_gaps).then_some(&filler));
+        let mut importer = Importer::new(target, to, resumed_at);
         let takes_sample = !positions.deleted.is_empty();
         let imported = self.import_segments(&mut importer, &deletions, takes_sample, outcome).await?;
         let Some(ImportedLog { read_end, gaps, sample }) = imported else { return Ok(()) };
@@ -151,17 +146,8 @@ impl PartitionRestore<'_> {
         let positions = self.restored_positions(positions, gaps, end, outcome);
         let copied_end = interrupted.filter(|gap| gap.end == end).map_or(end, |gap| gap.start);
         let next_offset = self.next_offset(read_end, copied_end, sample, outcome).await?;
-        if has_real_gaps {
-            importer.set_bounds(before.map_or(0, |it| it.removed_before), next_offset).await?;
-        } else {
-            filler.extend(copied_end..end, next_offset).await?;
-        }
+        importer.set_bounds(before.map_or(0, |it| it.removed_before), next_offset).await?;
         target.set_positions(to, self.original.translate(positions, map)).await
-    }
-
-    /// Whether the target can store gaps. Otherwise placeholders fill them.
-    fn has_real_gaps(&self) -> bool {
-        self.map.writable_level() >= GAPS_LEVEL
     }
 
     /// The offset up to which the log is restored regardless of the wanted time: the end of the earlier run, and at
@@ -178,25 +164,17 @@ impl PartitionRestore<'_> {
         Ok(Damage { topic, partition: self.id.index, file, why, offsets, is_of_blob: false })
     }
 
-    /// Fails if the backup has messages where an interrupted attempt has written placeholders, or has gaps that the
-    /// target can't store.
-    fn check_gaps(&self, interrupted: Option<&Range<u64>>) -> Result<()> {
-        let refused = |why: &str| Err(Error::Refused(format!("{}/{}: {why}", self.original.name, self.id.index)));
-        let has_messages_at = |part: &Partition, offset: u64| {
+    /// Fails if the backup has messages where an interrupted attempt has written the placeholders of `interrupted`.
+    fn check_placeholders(&self, interrupted: &Range<u64>) -> Result<()> {
+        let offset = interrupted.start;
+        let has_messages = |part: &Partition| {
             offset < part.end && !part.segments.iter().flat_map(|it| &it.gaps).any(|gap| gap.contains(&offset))
         };
-        let hides_messages = interrupted.zip(self.before).is_some_and(|(gap, part)| has_messages_at(part, gap.start));
-        if hides_messages && !self.restorer.options.skip_damaged {
-            return refused(
-                "an earlier attempt skipped offsets that the backup now has; delete the topic and restore again",
-            );
-        }
-
-        let has_gaps = self.before.iter().chain(&self.after).flat_map(|it| &it.segments).any(Segment::is_sparse);
-        if has_gaps && !skipping::is_possible(&self.original.topic.retention, self.map) {
-            return refused(&format!(
-                "below feature level 3, its skipped offsets would count towards its limit on size; {UPGRADE_TARGET}"
-            ));
+        if self.before.is_some_and(has_messages) && !self.restorer.options.skip_damaged {
+            return Err(Error::Refused(format!(
+                "{}/{}: an earlier attempt skipped offsets that the backup now has; delete the topic and restore again",
+                self.original.name, self.id.index
+            )));
         }
         Ok(())
     }
@@ -210,7 +188,6 @@ impl PartitionRestore<'_> {
         outcome: &mut Outcome,
     ) -> Result<Option<ImportedLog>> {
         let skips_damage = self.restorer.options.skip_damaged;
-        let has_real_gaps = self.has_real_gaps();
         let required_end = self.required_end();
         let until_ms = self.restorer.options.until_ms.unwrap_or(u64::MAX);
         let is_wanted = |offset: u64, appended_ms: u64| offset < required_end || appended_ms <= until_ms;
@@ -243,9 +220,7 @@ impl PartitionRestore<'_> {
             }
 
             let start = next;
-            batches.retain(|it| {
-                it.base_offset >= start || (has_real_gaps && is_real(it) && Cursor::after(it).offset > start)
-            });
+            batches.retain(|it| it.base_offset >= start || (is_real(it) && Cursor::after(it).offset > start));
             let unwanted = batches.iter().position(|batch| !is_wanted(batch.base_offset, batch.appended_ms));
             next = unwanted.map_or(segment.end, |position| batches[position].base_offset);
             batches.truncate(unwanted.unwrap_or(batches.len()));
@@ -255,7 +230,7 @@ impl PartitionRestore<'_> {
             }
 
             // Deleted messages are left out, because Kafka's consumers can read the topic before it has its positions.
-            importer.append(if has_real_gaps { deletions.leave_out(batches, start)? } else { batches }).await?;
+            importer.append(deletions.leave_out(batches, start)?).await?;
             if unwanted.is_some() {
                 break;
             }
@@ -299,7 +274,7 @@ impl PartitionRestore<'_> {
         let options = self.restorer.options;
         let pending_end = self.before.filter(|_| !self.original.is_renamed()).map_or(0, Partition::used_end);
         let lowest = self.required_end().max(read_end).max(pending_end);
-        if !self.original.skips(options.skip_offsets, self.map) {
+        if !self.original.skips(options.skip_offsets) {
             return Ok(lowest);
         }
 

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use quorate_model::level::JOBS_LEVEL;
 use quorate_model::meta::catalog::Kind;
 use quorate_model::meta::owned::OwnedResource;
 use quorate_model::{ClusterMap, TopicId};
@@ -12,14 +11,16 @@ use crate::access::AccessSummary;
 use crate::cluster::groups;
 use crate::original::Original;
 use crate::settings::{binding, replication_factor};
-use crate::{Result, UPGRADE_TARGET, senders};
+use crate::{Result, senders};
 
 /// The most topics or subscriptions that a warning lists by name.
 const NAMES_MAX: usize = 5;
 
+/// A cluster that was backed up at this feature level or a higher one had a record of handled jobs.
+const FIRST_LEVEL_WITH_JOBS: u32 = 5;
+
 impl Restorer<'_> {
-    /// Warns of data that becomes open to everybody, of lower replication factors, of ids that will repeat, and of
-    /// messages that may be missing.
+    /// Warns of data that becomes open to everybody, of lower replication factors, and of messages that may be missing.
     pub(super) fn risks(
         &self,
         originals: &[Original],
@@ -50,16 +51,6 @@ impl Restorer<'_> {
                 "this cluster has too few nodes for the replicas of {}; add nodes, then raise the factor with \
                  `quorate topic update`",
                 listed(&lowered, "topics")
-            ));
-        }
-
-        let unskipped = originals.iter().filter(|it| !it.is_renamed() && !it.skips(self.options.skip_offsets, target));
-        let unskipped: Vec<_> = unskipped.map(|it| it.name.to_string()).collect();
-        if !unskipped.is_empty() && self.options.skip_offsets != Some(0) {
-            risks.push(format!(
-                "this cluster is below feature level 3, so topics with a limit on size skip no offsets: {}; \
-                 {UPGRADE_TARGET}",
-                listed(&unskipped, "topics")
             ));
         }
 
@@ -101,13 +92,12 @@ impl Restorer<'_> {
     /// Describes the state that the run lacks, if a command line from before 0.4.0 wrote it from a newer cluster.
     pub(super) async fn older_command_note(&self) -> Result<Option<String>> {
         let run = self.first_run();
-        if !run.is_of_older_command() || run.map(self.store).await?.writable_level() < JOBS_LEVEL {
+        if !run.is_of_older_command() || run.map(self.store).await?.writable_level() < FIRST_LEVEL_WITH_JOBS {
             return Ok(None);
         }
 
         let note = "a command from before 0.4.0 wrote this run from a newer cluster, so it has no schedules, no \
-                    setting --unhandled, and no record of which jobs were handled and how they ended; upgrade the \
-                    `quorate` that runs the backup";
+                    setting --unhandled, and no record of which jobs were handled and how they ended";
         Ok(Some(note.to_owned()))
     }
 
@@ -166,7 +156,7 @@ pub(super) fn lost_owners(resources: &[OwnedResource]) -> Vec<String> {
     }
     let lines = names.into_iter().map(|(command, names)| {
         let names = listed(&names, &format!("{command}s"));
-        format!("the owners of {names}: they lack their grants in this cluster, or its upgrade is unfinished")
+        format!("the owners of {names}: they lack their grants in this cluster")
     });
     lines.collect()
 }

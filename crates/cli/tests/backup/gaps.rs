@@ -2,8 +2,8 @@
 //! readers see that gap as messages, and further copies keep it.
 
 use quorate_kafka_wire::ErrorCode;
-use quorate_model::RecordBatch;
-use quorate_model::partition::gaps::placeholder;
+use quorate_model::{ClusterMap, Codec, PartitionId, Record, RecordBatchBuilder};
+use quorate_proto::v1::{ExportMetadataRequest, ExportedBatch, ImportPartitionRequest};
 
 use super::exact::{mirror, offsets};
 use crate::disasters::{consume, wait_for_sync};
@@ -87,9 +87,7 @@ quorate topic delete orders; quorate restore 2 --skip-offsets 9; quorate backup 
 }
 
 #[test]
-fn an_export_for_an_older_release_fills_an_offset_gap_with_placeholder_records() {
-    use base64::Engine;
-
+fn an_export_has_gaps_without_being_asked_and_refuses_positions_to_a_command_from_before_0_5_0() {
     let cluster = Cluster::start(1);
     shell(
         &cluster,
@@ -98,19 +96,42 @@ fn an_export_for_an_older_release_fills_an_offset_gap_with_placeholder_records()
 quorate topic delete orders; quorate restore b --skip-offsets 25000; quorate pub orders b",
     );
     // Raft group 0 has the metadata, the deleted topic had group 1, and the restored topic has group 2.
-    let page = curl(&cluster.node(1).client, "groups/2:export?from_offset=0", &[]);
-    let mut next = 0;
-    let mut placeholders = 0;
-    for exported in page["batches"].as_array().unwrap() {
-        let number = |field: &str| exported[field].to_string().trim_matches('"').parse::<u64>().unwrap();
-        let bytes =
-            base64::engine::general_purpose::STANDARD.decode(exported["batch_base64"].as_str().unwrap()).unwrap();
-        let batch = RecordBatch::trusted(bytes.into()).unwrap();
-        assert_eq!(number("base_offset"), next);
-        next += u64::from(batch.header().count);
-        placeholders += placeholder::gap_name(&batch, number("appended_ms")).map_or(0, |_| batch.header().count);
-    }
-    assert_eq!((next, placeholders), (25_002, 25_000));
+    let export = |query: &str| curl(&cluster.node(1).client, &format!("groups/2:export?{query}"), &[]);
+
+    let page = export("from_offset=0");
+    let gaps = page["batches"].as_array().unwrap().iter().map(|batch| batch["gap_offsets"].to_string());
+    assert!(gaps.map(|count| count.trim_matches('"').to_owned()).eq(["0", "25000", "0"]), "{page}");
+
+    let refused = export("positions=true&reads_blocks=true&reads_jobs=true");
+    assert!(refused["error"].to_string().contains("command of 0.5.0 or later"), "{refused}");
+}
+
+/// A promotion by 0.2.0 first appended a batch of placeholders, and marked them as deleted in a second step.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promotion_deletes_the_placeholders_of_an_interrupted_one_and_counts_them_as_skipped() {
+    let source = Cluster::start(1);
+    let copy = Cluster::start(1);
+    shell(&source, source.user().home(), "quorate topic create orders --partitions 1; quorate pub orders a");
+    let running = copy.background(&mirror(&source), "log");
+    wait_for_sync(&copy, "orders");
+    drop(running);
+
+    let archive = copy.client().archive();
+    let exported = archive.export_metadata(ExportMetadataRequest::default()).await.unwrap();
+    let map = ClusterMap::decode(&exported.cluster_map).unwrap();
+    let topic = map.topic("orders").unwrap();
+    let group = topic.partitions[0].group;
+    let attributes = vec![("quorate.placeholder".to_owned(), format!("{}/{group}/1", map.id.unwrap()))];
+    let mut builder = RecordBatchBuilder::new(PartitionId::new(topic.id, 0), Codec::Zstd, None);
+    builder.push(Record { attributes, ..Record::default() }).unwrap();
+    builder.push(Record::default()).unwrap();
+    let batch = builder.build().unwrap().bytes().clone();
+    let batches = vec![ExportedBatch { base_offset: 1, batch, ..Default::default() }];
+    let request = ImportPartitionRequest { group_id: group.get(), batches, ..Default::default() };
+    archive.import_partition(request).await.unwrap();
+
+    shell(&copy, copy.user().home(), "quorate mirror promote orders --skip-offsets 10; quorate pub orders b");
+    assert_eq!(offsets(&copy, "orders"), [0, 11]);
 }
 
 #[test]
