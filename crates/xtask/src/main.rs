@@ -17,7 +17,7 @@
 //! - [`workspace`], [`features`]: cargo's environment, and the features that all builds share
 //! - [`tasks`]: the tasks themselves, as lists of steps
 //! - [`steps`]: how a step is announced, timed and reported
-//! - [`upgrade`]: an older version that is upgraded under load
+//! - [`upgrade`]: the last release, upgraded under load
 //! - [`tidy`]: checks of the repository's own conventions
 
 use clap::{Parser, Subcommand};
@@ -90,7 +90,7 @@ enum Task {
     Failover(jepsen::Rest),
     /// Run three zones at a distance, cut one off, and print the latency of publishes
     Zones(jepsen::Rest),
-    /// Build an older version, run a cluster of it under load, and upgrade it node by node
+    /// Run a cluster of the last release under load, and upgrade it node by node
     Upgrade(upgrade::Upgrade),
     /// Build the `quorate` of an older version, unless it was built before, and print its path
     BuildVersion {

@@ -37,7 +37,7 @@ fn suite_names() -> PossibleValuesParser {
     let with_suites = |set, about, suites: &'static [Suite]| {
         [(set, about)].into_iter().chain(suites.iter().map(|it| (it.name, it.about)))
     };
-    let basic = with_suites("basic", "all suites down to `extended`; they need only the build's tools and curl", BASIC);
+    let basic = with_suites("basic", "all suites down to `extended`; they need only basic tools", BASIC);
     let extended = with_suites("extended", "all suites below", EXTENDED);
     PossibleValuesParser::new(basic.chain(extended).map(|(name, about)| PossibleValue::new(name).help(about)))
 }

@@ -50,6 +50,7 @@ pub(crate) const FOR_BUILDING: [Tool; 2] = [
 ];
 
 pub(crate) const CURL: Tool = program("curl", "curl");
+pub(crate) const XZ: Tool = program("xz", "xz-utils");
 pub(crate) const JQ: Tool = program("jq", "jq");
 pub(crate) const KCAT: Tool = program("kcat", "kcat");
 pub(crate) const OPENSSL: Tool = program("openssl", "openssl");

@@ -3,7 +3,7 @@
 use super::queue::Sharing;
 use crate::tools::{
     self, ANY_PYTHON, BROWSER, CURL, GO, GRPC, IP, JQ, KCAT, MAVEN, MKFS, NODE, OPENSSL, POSTGRES, PROMETHEUS, PYTHON,
-    SCRIPT, Tool,
+    SCRIPT, Tool, XZ,
 };
 use Target::{Bin, Lib, Test};
 
@@ -98,12 +98,17 @@ const SEEDS: &[&str] = &[
     "ageing::",
 ];
 
-/// These suites need only the tools of the build, and curl.
+/// These suites need only the tools of the build, curl and xz.
 pub(crate) const BASIC: &[Suite] = &[
     Suite {
         name: "cli",
         about: "the command line, with clusters of processes",
-        parts: &[some(CLI, WITH_CURL).needs(&[CURL]), all(CLI), all(Lib("quorate-commands"))],
+        parts: &[
+            some(CLI, WITH_CURL).needs(&[CURL]),
+            some(CLI, &["old_data::"]).needs(&[XZ]),
+            all(CLI),
+            all(Lib("quorate-commands")),
+        ],
     },
     Suite {
         name: "simulation",
