@@ -4,6 +4,7 @@ use std::fmt;
 
 use crate::ids::{ClusterId, TopicId};
 use crate::record::Record;
+use crate::text;
 
 /// The attribute with the [`BlobId`].
 pub const ID_ATTRIBUTE: &str = "quorate.blob.id";
@@ -97,7 +98,7 @@ pub fn is_sha256(text: &str) -> bool {
 
 /// Formats a hash for [`SHA256_ATTRIBUTE`].
 pub fn sha256_text(hash: &[u8]) -> String {
-    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+    text::hex(hash)
 }
 
 fn attribute<'a>(attributes: &'a [(String, String)], name: &str) -> Option<&'a str> {

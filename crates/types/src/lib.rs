@@ -20,8 +20,9 @@
 //! | [`blob`] | the attributes that name a blob |
 //! | [`forecast`] | forecasts, and the accuracy of reported figures |
 //! | [`opaque`] | the text form of opaque ids |
-//! | [`period`] | durations as text |
+//! | [`period`] | durations and times as text |
 //! | [`position`] | priority lanes, and a message's position in one |
+//! | [`text`] | the content of text files, hexadecimal digits and Base64 |
 //! | [`transaction`] | the partition and key of a transaction; the versions of streams |
 
 mod access_mode;
@@ -43,6 +44,7 @@ pub mod record;
 pub mod sabotage;
 #[cfg(feature = "sagas")]
 pub mod saga;
+pub mod text;
 pub mod transaction;
 mod varint;
 

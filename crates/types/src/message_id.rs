@@ -92,6 +92,14 @@ mod tests {
             MessageId::parse("0u"),
             Err(OpaqueIdError::Character { what: "message_id", character: 'u', position: 1 })
         );
+        assert_eq!(
+            MessageId::parse("04é"),
+            Err(OpaqueIdError::Character { what: "message_id", character: 'é', position: 2 })
+        );
+        // These texts differ from the id 0400010 only in bits that belong to no byte.
+        for padded in ["0400011", "040001000"] {
+            assert_eq!(MessageId::parse(padded), Err(OpaqueIdError::malformed("message_id")), "{padded}");
+        }
         assert!(MessageId::parse(&text[1..]).is_err());
         assert!(MessageId::parse(&text.to_uppercase()).is_err());
     }

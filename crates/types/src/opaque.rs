@@ -4,26 +4,23 @@
 //! and detects typos.
 
 use std::fmt;
+use std::sync::LazyLock;
 
 use crc_fast::crc32_iscsi;
+use data_encoding::{Encoding, Specification};
 
 use crate::reason::Reason;
 use crate::varint;
 
 /// Crockford's alphabet. It leaves out i, l, o and u, which are easily mistaken for other characters.
-const ALPHABET: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
+const ALPHABET: &str = "0123456789abcdefghjkmnpqrstvwxyz";
 
-/// The value of each ASCII character, or [`NO_DIGIT`].
-const VALUES: [u8; 128] = {
-    let mut values = [NO_DIGIT; 128];
-    let mut value = 0_u8;
-    while (value as usize) < ALPHABET.len() {
-        values[ALPHABET[value as usize] as usize] = value;
-        value += 1;
-    }
-    values
-};
-const NO_DIGIT: u8 = u8::MAX;
+/// Base32 without padding. It refuses a text whose unused last bits aren't zero, so an id has only one form.
+static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
+    let mut specification = Specification::new();
+    specification.symbols.push_str(ALPHABET);
+    specification.encoding().expect("the alphabet has 32 different ASCII characters")
+});
 
 /// Maximum length of an id with this many numbers: their varints and the checksum, at five bits per character.
 const fn characters_max(numbers: usize) -> usize {
@@ -46,7 +43,10 @@ pub fn format<const N: usize>(f: &mut fmt::Formatter<'_>, numbers: [u64; N]) -> 
         });
     }
     bytes[length] = checksum(&bytes[..length]);
-    f.pad(encode_base32(&bytes[..=length], &mut [0; _]))
+
+    let bytes = &bytes[..=length];
+    let mut text: Buffer = [0; _];
+    f.pad(BASE32.encode_mut_str(bytes, &mut text[..BASE32.encode_len(bytes.len())]))
 }
 
 /// Parses an id into its numbers; `what` names it in errors. Accepts only the canonical form that [`format`] writes.
@@ -56,7 +56,7 @@ pub fn parse<const N: usize>(what: &'static str, text: &str) -> Result<[u64; N],
         return Err(OpaqueIdError::Length { what, characters: text.len(), limit });
     }
     let mut buffer = [0; _];
-    let bytes = decode_base32(what, text, &mut buffer)?;
+    let bytes = decode_base32(text, &mut buffer).ok_or_else(|| not_base32(what, text))?;
     let (&check, mut rest) = bytes.split_last().ok_or(OpaqueIdError::malformed(what))?;
     if check != checksum(rest) {
         return Err(OpaqueIdError::Checksum { what });
@@ -72,37 +72,18 @@ fn checksum(numbers: &[u8]) -> u8 {
     crc32_iscsi(numbers).to_le_bytes()[0]
 }
 
-/// Encodes bytes in base32: eight characters per five bytes.
-fn encode_base32<'a>(bytes: &[u8], text: &'a mut Buffer) -> &'a str {
-    for (five, eight) in bytes.chunks(5).zip(text.chunks_mut(8)) {
-        let bits = five.iter().fold(0u64, |bits, byte| bits << 8 | u64::from(*byte)) << (8 * (5 - five.len()));
-        for (place, character) in eight.iter_mut().enumerate() {
-            *character = ALPHABET[(bits >> (35 - 5 * place) & 31) as usize];
-        }
-    }
-    str::from_utf8(&text[..(bytes.len() * 8).div_ceil(5)]).expect("the alphabet is ASCII")
+fn decode_base32<'a>(text: &str, buffer: &'a mut Buffer) -> Option<&'a [u8]> {
+    let bytes = &mut buffer[..BASE32.decode_len(text.len()).ok()?];
+    BASE32.decode_mut(text.as_bytes(), bytes).ok()?;
+    Some(bytes)
 }
 
-fn decode_base32<'a>(what: &'static str, text: &str, bytes: &'a mut Buffer) -> Result<&'a [u8], OpaqueIdError> {
-    let mut length = 0;
-    let mut held = 0u32;
-    let mut bits = 0;
-    for (position, character) in text.char_indices() {
-        let value = VALUES.get(character as usize).copied().filter(|value| *value != NO_DIGIT);
-        let value = value.ok_or(OpaqueIdError::Character { what, character, position })?;
-        held = held << 5 | u32::from(value);
-        bits += 5;
-        if bits >= 8 {
-            bits -= 8;
-            bytes[length] = (held >> bits & 0xff) as u8;
-            length += 1;
-        }
+/// The error for a text that isn't base32. It names the first character outside the alphabet, if there is one.
+fn not_base32(what: &'static str, text: &str) -> OpaqueIdError {
+    match text.char_indices().find(|(_, character)| !ALPHABET.contains(*character)) {
+        Some((position, character)) => OpaqueIdError::Character { what, character, position },
+        None => OpaqueIdError::malformed(what),
     }
-    // The remaining bits must be zero padding, shorter than one character.
-    if bits >= 5 || held & ((1 << bits) - 1) != 0 {
-        return Err(OpaqueIdError::malformed(what));
-    }
-    Ok(&bytes[..length])
 }
 
 /// Why a text isn't an id.
