@@ -98,8 +98,6 @@ pub enum Bug {
     ReplicaIdReused,
     /// The log is purged before the checkpoint used for restarts has advanced past the purge point.
     PurgeBeforeCheckpoint,
-    /// Commands of a new feature level are proposed while older nodes are still in the cluster.
-    LevelNotAsked,
     /// An initial voter with an empty disk bootstraps a cluster without asking its peers whether one exists.
     FoundedUnasked,
     /// A group that has lost its majority isn't reported as such.
@@ -176,8 +174,6 @@ pub enum Bug {
     RemovalUncounted,
     /// A new record of handled jobs takes all older jobs as handled.
     RecordAssumesHandled,
-    /// An export doesn't write the skipped and cancelled messages into the settled ranges.
-    ExportLeavesSkippedOpen,
     /// A queue keeps a scheduled job for a subscription whose filter doesn't match it.
     LaneFiltersUnevaluated,
     /// A share group's start offset ignores the messages with a priority or a delay.
@@ -240,7 +236,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug.
-    pub const ALL: [Bug; 112] = [
+    pub const ALL: [Bug; 110] = [
         Bug::AckBeforeFsync,
         Bug::VoteNotSynced,
         Bug::FsyncErrorIgnored,
@@ -284,7 +280,6 @@ impl Bug {
         Bug::FilterLostAtFailover,
         Bug::ReplicaIdReused,
         Bug::PurgeBeforeCheckpoint,
-        Bug::LevelNotAsked,
         Bug::FoundedUnasked,
         Bug::LostMajorityIgnored,
         Bug::ResponsesUnbounded,
@@ -323,7 +318,6 @@ impl Bug {
         Bug::DefaultStartIsLatest,
         Bug::RemovalUncounted,
         Bug::RecordAssumesHandled,
-        Bug::ExportLeavesSkippedOpen,
         Bug::LaneFiltersUnevaluated,
         Bug::ShareStartIsPosition,
         Bug::LettersNotReopened,
