@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn a_message_of_three_chunks_matches_its_golden_hash() {
         let hash = digest(&SHA256, &encrypted(2 * CHUNK_BYTES));
-        let hex: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = data_encoding::HEXLOWER.encode(hash.as_ref());
         assert_eq!(hex, "8a32a2f5757150fde3865548631e8ae1bcabfaa88d987658167e85f1230f14fd");
     }
 

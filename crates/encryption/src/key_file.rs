@@ -97,10 +97,8 @@ fn parse(content: &[u8]) -> Result<Vec<MasterKey>, String> {
     if content.len() as u64 > FILE_BYTES_MAX {
         return Err(format!("it is larger than {FILE_BYTES_MAX} bytes"));
     }
-    if content.starts_with(&[0xff, 0xfe]) || content.starts_with(&[0xfe, 0xff]) {
-        return Err("it is saved as UTF-16; save it as UTF-8".to_owned());
-    }
-    let text = String::from_utf8_lossy(content);
+    // A byte-order mark overrides UTF-8. Invalid bytes are replaced, so a comment may be in any encoding.
+    let (text, ..) = encoding_rs::UTF_8.decode(content);
     let lines = (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim));
     let keys = lines
         .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
@@ -127,6 +125,15 @@ mod tests {
     }
 
     #[test]
+    fn a_key_is_the_same_in_utf16_and_after_a_comment_in_latin1() {
+        let key = "0123456789abcdef".repeat(4);
+        let utf_16 = |bytes: fn(u16) -> [u8; 2]| format!("\u{feff}{key}\r\n").encode_utf16().flat_map(bytes).collect();
+        for content in [utf_16(u16::to_le_bytes), utf_16(u16::to_be_bytes), [b"# cl\xe9\n", key.as_bytes()].concat()] {
+            assert_eq!(parse(&content).unwrap()[0].to_line(), key);
+        }
+    }
+
+    #[test]
     fn bad_key_files_are_refused_without_quoting_them() {
         let short = format!("{}\n{}", "ab".repeat(32), "cd".repeat(31));
         for (content, expected) in [
@@ -135,7 +142,7 @@ mod tests {
             (short.as_bytes(), "line 2"),
             (&[b'g'; 64], "line 1"),
             (&[0x80; 32], "line 1"),
-            (&[0xff, 0xfe, b'a', 0], "UTF-16"),
+            (&[0xff, 0xfe, b'a', 0], "line 1"),
             (&[b'\n'; 65_537], "larger than 65536"),
         ] {
             let why = parse(content).err().unwrap();
@@ -147,7 +154,7 @@ mod tests {
     fn wrapped_keys_match_golden_bytes() {
         let keys = file(&"01".repeat(32));
         let wrapped = keys.current().wrap_with_nonce("test", b"abc", [2; 12]);
-        let hex: String = wrapped.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = data_encoding::HEXLOWER.encode(&wrapped);
         let golden = "016582633f53b6fa4b020202020202020202020202067d94396e2546c51435ee5ee2344882aa99e1\
                       5be1613b81132df152970590657551de2e695a0a9af15daa40499a1799098d27";
         assert_eq!(hex, golden);

@@ -8,6 +8,7 @@
 
 use aws_lc_rs::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 
 use crate::{KeyId, Secret, aes_gcm, derive, random};
 
@@ -33,14 +34,13 @@ impl MasterKey {
 
     /// Parses 64 hexadecimal digits.
     pub(crate) fn parse(line: &str) -> Option<MasterKey> {
-        let digits: Vec<u8> = line.chars().map(|it| u8::try_from(it.to_digit(16)?).ok()).collect::<Option<_>>()?;
-        let digits: [u8; 64] = digits.try_into().ok()?;
-        Some(MasterKey(std::array::from_fn(|at| (digits[2 * at] << 4) | digits[2 * at + 1])))
+        let bytes = HEXLOWER_PERMISSIVE.decode(line.as_bytes()).ok()?;
+        Some(MasterKey(bytes.try_into().ok()?))
     }
 
     /// Returns the secret as a line of a key file.
     pub fn to_line(&self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        HEXLOWER.encode(&self.0)
     }
 
     /// The key's id.
