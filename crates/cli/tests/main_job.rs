@@ -55,7 +55,7 @@ fn no_published_line_is_lost_when_the_leader_is_killed() {
     show(&format!("published across the death of the leader: {summary}"));
 
     // While a node is still down, publish binary data and a last line without a newline.
-    let odd: [&[u8]; 4] = [b"\xff\xfe raw \x00 bytes", b"", b"carriage return\r", b"no newline at the end"];
+    let odd: [&[u8]; 4] = [b"\xff\xfd raw \x00 bytes", b"", b"carriage return\r", b"no newline at the end"];
     let summary = cluster.user().run_with_input(&["pub", "books", "-o", "json"], &odd.join(&b'\n')).ok().object();
     assert_eq!(counts(&summary), (odd.len() as u64, 0, 0), "{summary}");
 

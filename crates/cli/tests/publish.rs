@@ -52,6 +52,7 @@ fn pub_parses_each_input_format_into_messages() {
     assert!(again.iter().any(|message| message["attributes"] == json!({ "kind": "green", "hot": "no" })), "{again:?}");
 
     lines_with_keys_are_parsed(&cluster);
+    binary_data_is_never_converted_silently(&cluster);
 
     // Malformed input ends the command, and the error names the line.
     cluster.run(&["topic", "create", "tea", "--max-message-bytes", "20"]).ok();
@@ -109,6 +110,21 @@ fn lines_with_keys_are_parsed(cluster: &Cluster) {
     assert_eq!(keyed, [("table-7", "tea"), ("table-8", "grüner Tee")].repeat(files.len()));
 }
 
+fn binary_data_is_never_converted_silently(cluster: &Cluster) {
+    let publish =
+        |flags: &[&str], input: &[u8]| cluster.user().run_with_input(&[&["pub", "binary"], flags].concat(), input);
+    cluster.run(&["topic", "create", "binary", "--partitions", "1"]).ok();
+
+    publish(&[], b"A\0B\0").ok();
+    publish(&["--format", "whole"], b"\xff\xfeC\0").ok();
+    let converted = publish(&[], b"\xff\xfeD\0").ok();
+    assert!(converted.err.contains("UTF-16") && converted.err.contains("--format whole"), "{}", converted.err);
+    publish(&[], b"\xff\xfe\xfd").fails(1, &["line 1", "isn't valid UTF-16"]);
+
+    let stored: Vec<_> = read(cluster, "binary").iter().map(data).collect();
+    assert_eq!(stored, [&b"A\0B\0"[..], b"\xff\xfeC\0", b"D"]);
+}
+
 fn a_run_ends_when_its_topic_was_deleted_and_created_again(cluster: &Cluster) {
     cluster.run(&["topic", "create", "short-lived"]).ok();
     let arguments = ["pub", "short-lived"];
@@ -140,5 +156,7 @@ fn invalid_input_is_rejected_before_anything_is_published() {
     publish(&["--key-separator", ":", "--format", "json"]).fails(2, &["--key-separator", "--format"]);
     publish(&["k:v", "no key", "--key-separator", ":"]).fails(2, &["no key", "\":\""]);
     publish(&["{}", "--format", "json"]).fails(2, &["`data`"]);
+    let huge = "18446744073709551615s 1000ms";
+    publish(&["b", "--delay", huge]).fails(2, &["--delay", huge, "584 million years"]);
     publish(&["--file", "/no/such/file"]).fails(1, &["/no/such/file", "No such file"]);
 }

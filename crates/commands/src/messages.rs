@@ -6,12 +6,13 @@ use crate::terminal::{escape, escape_json, write_raw};
 use crate::values::counted;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quorate_client::{Delivery, Envelope, MessageDetails, ReceivedMessage};
+use quorate_client::{Delivery, ReceivedMessage};
+use quorate_model::period::rfc3339_millis;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 /// A message as JSON.
 #[derive(Serialize)]
@@ -47,14 +48,6 @@ struct EnvelopeRow<'a> {
     topic: &'a str,
 }
 
-/// The facts about a message that [`ReceivedMessage`] lacks.
-#[derive(Clone, Copy)]
-struct Extras<'a> {
-    attempt: Option<u32>,
-    publisher_id: Option<&'a str>,
-    envelope: Option<&'a Envelope>,
-}
-
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Data<'a> {
@@ -63,12 +56,12 @@ enum Data<'a> {
 }
 
 impl<'a> Row<'a> {
-    fn of(message: &'a ReceivedMessage, extras: Extras<'a>) -> Row<'a> {
+    fn of(message: &'a ReceivedMessage, attempt: Option<u32>) -> Row<'a> {
         let data = match str::from_utf8(&message.data) {
             Ok(data) => Data::Text { data },
             Err(_) => Data::Bytes { data_base64: STANDARD.encode(&message.data) },
         };
-        let time = |ms| rfc3339(UNIX_EPOCH.checked_add(Duration::from_millis(ms)).unwrap_or(UNIX_EPOCH));
+        let time = |ms| rfc3339_millis(UNIX_EPOCH.checked_add(Duration::from_millis(ms)).unwrap_or(UNIX_EPOCH));
         Row {
             message_id: message.message_id.to_string(),
             topic: &message.topic,
@@ -80,9 +73,9 @@ impl<'a> Row<'a> {
             priority: message.priority,
             deliver_at: message.deliver_at_ms.map(time),
             expire_at: message.expire_at_ms.map(time),
-            delivery_attempt: extras.attempt,
-            publisher_id: extras.publisher_id,
-            envelope: extras.envelope.map(|envelope| EnvelopeRow {
+            delivery_attempt: attempt,
+            publisher_id: message.publisher_id.as_deref(),
+            envelope: message.envelope.as_deref().map(|envelope| EnvelopeRow {
                 key_id: envelope.key_id.as_deref(),
                 signer: envelope.signer.as_deref(),
                 topic: &envelope.topic,
@@ -93,17 +86,15 @@ impl<'a> Row<'a> {
 }
 
 /// Prints a message on one line of standard output, through `out`. JSON includes its publisher and envelope.
-pub(crate) fn write_details(out: &mut impl Write, details: &MessageDetails, format: Format) -> Result<(), Failure> {
-    let publisher_id = details.publisher_id.as_deref();
-    let envelope = details.envelope.as_deref();
-    write_with(out, &details.message, Extras { attempt: None, publisher_id, envelope }, format)
+pub(crate) fn write_message(out: &mut impl Write, message: &ReceivedMessage, format: Format) -> Result<(), Failure> {
+    write_with(out, message, None, format)
 }
 
-/// Like [`write_details`], for a message with its state in a subscription. Text begins with the name in `state`, and
+/// Like [`write_message`], for a message with its state in a subscription. Text begins with the name in `state`, and
 /// JSON has the fields of `status` beside the message's own.
 pub(crate) fn write_with_status(
     out: &mut impl Write,
-    details: &MessageDetails,
+    message: &ReceivedMessage,
     state: &str,
     status: impl Serialize,
     format: Format,
@@ -117,33 +108,30 @@ pub(crate) fn write_with_status(
     }
     match format {
         Format::Raw => {}
-        Format::Text => write!(out, "{state:10}{} ", details.message.message_id)?,
+        Format::Text => write!(out, "{state:10}{} ", message.message_id)?,
         Format::Json => {
-            let extras = Extras { attempt: None, publisher_id: details.publisher_id.as_deref(), envelope: None };
-            let json = serde_json::to_string(&Both { message: Row::of(&details.message, extras), status });
+            let json = serde_json::to_string(&Both { message: Row::of(message, None), status });
             return Ok(writeln!(out, "{}", escape_json(&json.map_err(io::Error::from)?))?);
         }
     }
-    write_details(out, details, format)
+    write_message(out, message, format)
 }
 
-/// Like [`write_details`], for a subscription's delivery.
+/// Like [`write_message`], for a subscription's delivery.
 pub(crate) fn write_delivery(out: &mut impl Write, delivery: &Delivery, format: Format) -> Result<(), Failure> {
-    let publisher_id = delivery.publisher_id();
-    let envelope = delivery.envelope();
-    write_with(out, &delivery.message, Extras { attempt: Some(delivery.attempt), publisher_id, envelope }, format)
+    write_with(out, &delivery.message, Some(delivery.attempt), format)
 }
 
 fn write_with(
     out: &mut impl Write,
     message: &ReceivedMessage,
-    extras: Extras<'_>,
+    attempt: Option<u32>,
     format: Format,
 ) -> Result<(), Failure> {
     match format {
         Format::Raw => write_raw(out, &message.data)?,
         Format::Json => {
-            let json = serde_json::to_string(&Row::of(message, extras)).map_err(io::Error::from)?;
+            let json = serde_json::to_string(&Row::of(message, attempt)).map_err(io::Error::from)?;
             out.write_all(escape_json(&json).as_bytes())?;
         }
         Format::Text => {
@@ -154,29 +142,11 @@ fn write_with(
             if let Some(blob) = message.blob() {
                 write!(out, "(blob of {}, message {}) ", counted(blob.size, "byte"), message.message_id)?;
             }
-            if let Some(attempt) = extras.attempt.filter(|attempt| *attempt > 1) {
+            if let Some(attempt) = attempt.filter(|attempt| *attempt > 1) {
                 write!(out, "(attempt {attempt}) ")?;
             }
             write!(out, "{}", escape(&String::from_utf8_lossy(&message.data)))?;
         }
     }
     Ok(out.write_all(b"\n")?)
-}
-
-/// Formats a time. A producer may set any time, and those past the year 9999 are shown as 1970.
-fn rfc3339(time: SystemTime) -> String {
-    const YEAR_10_000: u64 = 253_402_300_800;
-    let representable = time.duration_since(UNIX_EPOCH).is_ok_and(|since| since.as_secs() < YEAR_10_000);
-    humantime::format_rfc3339_millis(if representable { time } else { UNIX_EPOCH }).to_string()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_time_past_the_year_9999_does_not_break_printing() {
-        assert_eq!(rfc3339(UNIX_EPOCH + Duration::from_millis(1500)), "1970-01-01T00:00:01.500Z");
-        assert_eq!(rfc3339(UNIX_EPOCH + Duration::from_secs(1 << 40)), "1970-01-01T00:00:00.000Z");
-    }
 }

@@ -14,6 +14,7 @@ use crate::values::{pair, time};
 use clap::{Args, ValueEnum, value_parser};
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_client::{ClientError, Compression, Message, Publisher, PublisherBuilder, Reason};
+use quorate_model::period::parse_duration;
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Read};
@@ -25,9 +26,9 @@ use tokio::sync::mpsc;
 ///
 /// Ends when the outcome of every message is known. An acknowledged message is on disk on a majority of its replicas.
 ///
-/// Text with a byte-order mark, in UTF-16 or with Windows line ends is converted; otherwise a line is published byte
-/// for byte. To copy the messages of a topic, with their keys and attributes: quorate read a --exit -o json | quorate
-/// pub b --format json
+/// A line is published byte for byte, except that input with a byte-order mark is converted to UTF-8, and Windows line
+/// ends are removed. For binary data, use --format whole or --format json. To copy the messages of a topic, with their
+/// keys and attributes: quorate read a --exit -o json | quorate pub b --format json
 #[derive(Debug, Args)]
 pub(crate) struct Publish {
     /// Topic to publish to
@@ -70,13 +71,13 @@ pub(crate) struct Publish {
     #[arg(long, value_parser = value_parser!(u8).range(..=9))]
     priority: Option<u8>,
     /// Delay delivery to subscriptions by this time, such as 30s or 2h
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     delay: Option<Duration>,
     /// Delay delivery to subscriptions until this time, such as 2030-01-31T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = time, conflicts_with = "delay")]
     deliver_at: Option<SystemTime>,
     /// Don't deliver the message to subscriptions after this time, such as 10m
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     expire_after: Option<Duration>,
     /// Compression of batches, in transit and on disk
     #[arg(long, value_enum, default_value_t = Codec::Auto, conflicts_with = "seal")]

@@ -1,11 +1,11 @@
 //! Parses arguments, files and standard input into messages.
 
 use crate::lines::{self, Line};
+use crate::terminal::notice;
 use crate::values;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use clap::ValueEnum;
 use quorate_client::Message;
+use quorate_model::text::parse_base64;
 use serde::Deserialize;
 use serde::de::{Error as _, IgnoredAny};
 use std::collections::BTreeMap;
@@ -124,6 +124,14 @@ impl Input {
             return Ok(());
         }
         let mut lines = lines::of(source).map_err(|error| error.to_string())?;
+        // Binary data can begin with the same two bytes as UTF-16, and nothing tells the two apart.
+        if lines.is_utf16 && self.format == Format::Lines {
+            notice!(
+                "warning: the input begins with a byte-order mark of UTF-16, so it is converted to UTF-8. If it is \
+                 binary data, use --format whole or --format json"
+            );
+        }
+
         while let Some(line) = lines.next() {
             let Line { number, bytes } = line.map_err(|error| error.to_string())?;
             if self.skips(&bytes) {
@@ -219,9 +227,7 @@ impl Printed {
     fn entry(self) -> Result<Entry, String> {
         let data = match (self.data, self.data_base64) {
             (Some(text), None) => text.into_bytes(),
-            (None, Some(text)) => {
-                STANDARD.decode(text.replace(['\r', '\n'], "")).map_err(|error| format!("data_base64: {error}"))?
-            }
+            (None, Some(text)) => parse_base64(&text).ok_or("`data_base64` isn't valid Base64")?,
             (None, None) => return Err("`data` or `data_base64` is missing".to_owned()),
             (Some(_), Some(_)) => return Err("there are both `data` and `data_base64`".to_owned()),
         };
@@ -293,9 +299,11 @@ mod tests {
     }
 
     #[test]
-    fn base64_may_have_line_breaks() {
+    fn base64_may_have_line_breaks_either_alphabet_and_no_padding() {
         let found = read(&json(), r#"{"data_base64":"aGVs\r\nbG8=\n"}"#).expect("well-formed");
         assert_eq!(found[0].entry.data, b"hello");
+        let found = read(&json(), r#"{"data_base64":"-_8"}"#).expect("well-formed");
+        assert_eq!(found[0].entry.data, [0xfb, 0xff]);
     }
 
     #[test]
