@@ -40,7 +40,7 @@ fn parse(text: &str, column: Column) -> Result<Vec<Row>, String> {
         } else if column == Column::Lag {
             return Err("--by-lag needs the table of `kafka-consumer-groups --describe`, with its header".to_owned());
         } else {
-            Some(csv_row(text)?)
+            csv_row(text)?
         };
         let Some(row) = row else { return Ok(()) };
         match seen.insert((row.group.clone(), row.topic.clone(), row.partition), row.value) {
@@ -52,8 +52,6 @@ fn parse(text: &str, column: Column) -> Result<Vec<Row>, String> {
     })?;
     Ok(rows)
 }
-
-const SEPARATORS: [char; 3] = [',', ';', '\t'];
 
 /// The layout of a table, taken from its header. The columns vary between Kafka's releases, so their positions are
 /// counted from the column TOPIC.
@@ -144,26 +142,41 @@ fn cell_at(text: &str, indent: usize) -> Option<usize> {
     text[..at].ends_with(char::is_whitespace).then(|| text[..at].split_whitespace().count())
 }
 
-/// Parses `TOPIC,PARTITION,OFFSET` or `GROUP,TOPIC,PARTITION,OFFSET`. Only the group may contain a comma.
-fn csv_row(text: &str) -> Result<Row, String> {
-    let unquoted = |cell: &str| {
-        let quoted = cell.trim().strip_prefix('"').and_then(|it| it.strip_suffix('"'));
-        quoted.map_or_else(|| cell.trim().to_owned(), |it| it.replace("\"\"", "\""))
+/// Parses `TOPIC,PARTITION,OFFSET` or `GROUP,TOPIC,PARTITION,OFFSET`. Returns `None` for a row of empty cells.
+fn csv_row(text: &str) -> Result<Option<Row>, String> {
+    let mut reader = csv::ReaderBuilder::new().has_headers(false).from_reader(text.as_bytes());
+    let mut record = csv::StringRecord::new();
+    reader.read_record(&mut record).map_err(|error| error.to_string())?;
+    let mut cells = Vec::from_iter(&record);
+    // Spreadsheets may add empty columns.
+    while cells.pop_if(|cell| cell.trim().is_empty()).is_some() {}
+
+    let (group, topic, partition, offset) = match cells[..] {
+        [] => return Ok(None),
+        ["", _, _, _] => return Err("the group is empty; name it, or remove the first column".to_owned()),
+        [topic, partition, offset] => (None, topic, partition, offset),
+        // Blanks within quotes are part of a group's name.
+        [group, topic, partition, offset] if text.starts_with('"') => (Some(group), topic, partition, offset),
+        [group, topic, partition, offset] => (Some(group.trim()), topic, partition, offset),
+        [_, _, _, _, _, ..] => {
+            return Err("it has more than four columns; a group with a comma needs quotes".to_owned());
+        }
+        _ => return Err(too_few_columns(text)),
     };
-    // Spreadsheets also separate by semicolons or tabs, and may add empty columns.
-    let text = text.trim_end().trim_end_matches(SEPARATORS);
-    let separator = text.chars().rfind(|it| SEPARATORS.contains(it)).unwrap_or(',');
-    let mut cells = text.rsplitn(4, separator).map(unquoted);
-    let (Some(offset), Some(partition), Some(topic)) = (cells.next(), cells.next(), cells.next()) else {
-        return Err("expected TOPIC,PARTITION,OFFSET, or the table of `kafka-consumer-groups --describe`".to_owned());
-    };
-    let partition = number("partition", &partition)?;
-    let offset = number("offset", &offset)?;
-    let group = cells.next();
-    if group.as_ref().is_some_and(|group| group.contains(separator)) && !text.starts_with('"') {
-        return Err("it has more than four columns; a group with a comma needs quotes".to_owned());
+    Ok(Some(Row {
+        group: group.map(str::to_owned),
+        topic: topic.trim().to_owned(),
+        partition: number("partition", partition.trim())?,
+        value: Some(number("offset", offset.trim())?),
+    }))
+}
+
+/// The error for a line with fewer than three columns. It names a separator that a spreadsheet may have written.
+fn too_few_columns(text: &str) -> String {
+    match [(';', "semicolons"), ('\t', "tabs")].into_iter().find(|(separator, _)| text.contains(*separator)) {
+        Some((_, name)) => format!("the columns are separated by {name}; save the file with commas"),
+        None => "expected TOPIC,PARTITION,OFFSET, or the table of `kafka-consumer-groups --describe`".to_owned(),
     }
-    Ok(Row { group, topic, partition, value: Some(offset) })
 }
 
 fn number<T: std::str::FromStr>(what: &str, text: &str) -> Result<T, String> {
@@ -223,11 +236,13 @@ night job  -      -          -             -               -               -    
     fn csv_rows_parse_with_and_without_a_quoted_group_column() {
         let rows = shown("orders,0,7\n\"a,\"\"b\"\"\",\"orders\", 1 ,8 \n", Column::Offset).expect("valid");
         assert_eq!(rows, [" orders/0 Some(7)", "a,\"b\" orders/1 Some(8)"]);
+        let rows = shown("\" a \",t,0,7\n,,,\na;b , t,0,7", Column::Offset).expect("valid");
+        assert_eq!(rows, [" a  t/0 Some(7)", "a;b t/0 Some(7)"]);
     }
 
     #[test]
-    fn a_group_name_keeps_its_repeated_blanks_with_any_column_separator() {
-        for text in ["a  b;t;0;7;", "a  b\tt\t0\t7", "GROUP TOPIC PARTITION CURRENT-OFFSET\na  b  t     0         7"] {
+    fn a_group_name_keeps_its_repeated_blanks() {
+        for text in ["a  b,t,0,7,,", "GROUP TOPIC PARTITION CURRENT-OFFSET\na  b  t     0         7"] {
             assert_eq!(shown(text, Column::Offset).expect(text), ["a  b t/0 Some(7)"]);
         }
     }
@@ -236,6 +251,10 @@ night job  -      -          -             -               -               -    
     fn an_invalid_offsets_file_is_reported_with_its_line_and_cause() {
         for (text, column, expected) in [
             ("orders,0,7\norders,0,-2", Column::Offset, "line 2: the offset is \"-2\""),
+            ("a,b;orders;0;7", Column::Offset, "line 1: the columns are separated by semicolons; save the file with"),
+            ("orders\t0\t7", Column::Offset, "line 1: the columns are separated by tabs"),
+            ("a,b,orders,0,7", Column::Offset, "line 1: it has more than four columns"),
+            (",orders,0,7", Column::Offset, "line 1: the group is empty"),
             ("orders 0 7", Column::Offset, "line 1: expected TOPIC,PARTITION,OFFSET"),
             ("TOPIC PARTITION CURRENT-OFFSET LAG\nt 0 4 -", Column::Lag, "line 2: t/0 has an offset, but no lag"),
             ("orders,0,7", Column::Lag, "line 1: --by-lag needs the table"),
