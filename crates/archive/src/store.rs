@@ -8,6 +8,7 @@ use std::time::SystemTime;
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use futures::TryStreamExt;
+use quorate_model::text::hex;
 use quorate_objects::{Caller, Location, Objects};
 
 use crate::encryption::{Keys, refuse_encrypted_run};
@@ -79,8 +80,7 @@ impl Store {
     }
 
     fn name(stem: &str, content: &[u8]) -> String {
-        let hash: String = digest(&SHA256, content).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        format!("{stem}.{hash}")
+        format!("{stem}.{}", hex(digest(&SHA256, content).as_ref()))
     }
 
     /// Writes a file durably, and returns its name: `stem`, followed by the hash of the content. Names aren't

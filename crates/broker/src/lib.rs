@@ -92,5 +92,5 @@ pub use session::{MetadataChanges, Principal};
 pub mod convert {
     pub use crate::delivery::convert as delivery;
     pub use crate::features::subscriptions::convert as subscription;
-    pub use crate::log::convert::{duration_ms, packing, paging, record, time_ms, timestamp};
+    pub use crate::log::convert::{duration_ms, packing, paging, record, time_ms, timestamp, wire_duration};
 }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+pub(crate) use quorate_proto::time::{timestamp, wire_duration};
 use quorate_proto::v1 as pb;
 use quorate_types::Record;
 
@@ -10,24 +11,9 @@ pub(crate) fn request_id() -> String {
     format!("{:016x}{:016x}", fastrand::u64(..), fastrand::u64(..))
 }
 
-/// Converts a duration to protobuf.
-pub(crate) fn wire_duration(duration: Duration) -> prost_types::Duration {
-    prost_types::Duration {
-        seconds: i64::try_from(duration.as_secs()).unwrap_or(i64::MAX),
-        nanos: i32::try_from(duration.subsec_nanos()).unwrap_or_default(),
-    }
-}
-
 /// Converts a duration from protobuf. The broker never sends a negative one.
 pub(crate) fn duration(wire: prost_types::Duration) -> Duration {
     Duration::try_from(wire).unwrap_or_default()
-}
-
-/// Converts milliseconds since 1970 to a protobuf timestamp.
-pub(crate) fn timestamp(ms: u64) -> prost_types::Timestamp {
-    let seconds = i64::try_from(ms / 1000).unwrap_or(i64::MAX);
-    let nanos = i32::try_from(ms % 1000 * 1_000_000).unwrap_or_default();
-    prost_types::Timestamp { seconds, nanos }
 }
 
 /// Converts a time to milliseconds since 1970; 0 for an earlier time.

@@ -3,14 +3,14 @@
 //! the output of `quorate read -o json`.
 
 use std::fmt;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
+use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use base64::{Engine, alphabet};
 use bytes::Bytes;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage, Value};
-use quorate_model::Reason;
+use quorate_model::period::{parse_duration, rfc3339_millis};
+use quorate_model::{Reason, text};
 use serde_json::{Map, Value as Json};
 
 use crate::encode::{self, Raw};
@@ -134,15 +134,9 @@ fn narrow<T: TryFrom<i128> + Default>(number: i128) -> T {
     T::try_from(number).unwrap_or_default()
 }
 
-/// Decodes Base64 as Protobuf's JSON form allows it: in either alphabet, with or without padding. Line breaks are
-/// ignored, because the command `base64` writes one after every 76 characters.
+/// Decodes a JSON string in Base64.
 pub(crate) fn parse_base64(json: &Json, path: &FieldPath<'_>) -> Result<Bytes, Failure> {
-    const CONFIG: GeneralPurposeConfig =
-        GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
-    static ENGINES: [GeneralPurpose; 2] =
-        [GeneralPurpose::new(&alphabet::STANDARD, CONFIG), GeneralPurpose::new(&alphabet::URL_SAFE, CONFIG)];
-    let decode = |text: &str| ENGINES.iter().find_map(|engine| engine.decode(text).ok());
-    let decoded = json.as_str().and_then(|text| decode(text).or_else(|| decode(&text.replace(['\r', '\n'], ""))));
+    let decoded = json.as_str().and_then(text::parse_base64);
     Ok(decoded.ok_or_else(|| invalid(path, json, "Base64"))?.into())
 }
 
@@ -178,7 +172,8 @@ fn parse_well_known(
     }
     // Protobuf's JSON form gives a duration only in seconds. The units of the command line and the configuration, such
     // as `7d`, are accepted too.
-    let with_units = json.as_str().filter(|_| descriptor.name() == "Duration").and_then(parse_duration);
+    let with_units =
+        json.as_str().filter(|_| descriptor.name() == "Duration").and_then(|text| parse_duration(text).ok());
     let standard = match with_units {
         Some(duration) => Json::String(format!("{}.{:09}s", duration.as_secs(), duration.subsec_nanos())),
         None => json.clone(),
@@ -196,20 +191,6 @@ pub(crate) fn snake_case(name: &str) -> String {
         converted.push(letter.to_ascii_lowercase());
     }
     converted
-}
-
-/// Parses a duration such as `1h 30m`. The terms are added here, because `humantime` panics if their sum overflows.
-fn parse_duration(mut text: &str) -> Option<Duration> {
-    let mut total = Duration::ZERO;
-    loop {
-        let unit = text.find(char::is_alphabetic).unwrap_or(text.len());
-        let end = text[unit..].find(|char: char| char.is_ascii_digit()).map_or(text.len(), |next| unit + next);
-        total = total.checked_add(humantime::parse_duration(&text[..end]).ok()?)?;
-        text = &text[end..];
-        if text.is_empty() {
-            return Some(total);
-        }
-    }
 }
 
 /// Converts a message to JSON.
@@ -283,16 +264,9 @@ fn print_well_known(message: &DynamicMessage) -> Json {
             (part("seconds").map(u64::try_from), part("nanos").map(u32::try_from))
         && let Some(time) = UNIX_EPOCH.checked_add(Duration::new(seconds, nanos))
     {
-        return rfc3339(time).into();
+        return rfc3339_millis(time).into();
     }
     serde_json::to_value(message).unwrap_or_default()
-}
-
-/// Formats a time. A producer may set one past the year 9999, which RFC 3339 can't express; it becomes the epoch.
-fn rfc3339(time: SystemTime) -> String {
-    const YEAR_10_000: Duration = Duration::from_secs(253_402_300_800);
-    let representable = time.duration_since(UNIX_EPOCH).is_ok_and(|since| since < YEAR_10_000);
-    humantime::format_rfc3339_millis(if representable { time } else { UNIX_EPOCH }).to_string()
 }
 
 #[cfg(test)]

@@ -89,14 +89,14 @@ pub(crate) async fn grant(address: &str, by: &str, caller: &str, role: &str, pat
 
 /// Enforces access control and returns the administrator's key.
 pub(crate) async fn close(address: &str) -> String {
-    // Keys are refused until all initial voters have registered.
+    // No client is served until all initial voters have registered.
     let begun = Instant::now();
     let first = || with_key("", v1::CreateKeyRequest { name: "admin".to_owned(), ..Default::default() });
     let admin = loop {
         match access(address).await.create_key(first()).await {
             Ok(created) => break created.into_inner().secret,
             Err(early) => {
-                assert!(refusal(&early).1 == "NOT_YET_SUPPORTED" && begun.elapsed() < TEST_TIMEOUT, "{early}")
+                assert!(refusal(&early).1 == "NO_LEADER" && begun.elapsed() < TEST_TIMEOUT, "{early}")
             }
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -240,9 +240,7 @@ async fn permission_errors_do_not_reveal_whether_a_resource_exists() {
     assert_eq!(there.message().replace("orders", "nowhere"), missing.message());
     assert!(there.message().contains("key:clerk lacks topics.get on \"orders\""), "{there}");
     assert!(
-        there
-            .message()
-            .contains("quorate access grant key:clerk ROLE --on 'orders', where ROLE is publisher or reader"),
+        there.message().contains("quorate access grant key:clerk ROLE --on orders, where ROLE is publisher or reader"),
         "{there}"
     );
 

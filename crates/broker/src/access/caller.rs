@@ -9,6 +9,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::rand;
 use http::{Extensions, HeaderMap};
 use quorate_model::access::{AccessMode, Caller as Identity, KeyHash, Permission};
+use quorate_model::text::hex;
 use quorate_model::{AUDIT_TOPIC, ClusterMap, SubscriptionInfo, TopicState};
 use tonic::Request;
 
@@ -103,7 +104,7 @@ pub(crate) fn hash(key: &str) -> KeyHash {
 pub(crate) fn new_secret(prefix: &str) -> Result<String, ApiError> {
     let mut bytes = [0; KEY_BYTES];
     rand::fill(&mut bytes).map_err(|_| ApiError::internal("the system has no random numbers"))?;
-    Ok(bytes.iter().fold(prefix.to_owned(), |key, byte| format!("{key}{byte:02x}")))
+    Ok(format!("{prefix}{}", hex(&bytes)))
 }
 
 /// Replaces every API key in a text with a placeholder. Users paste keys where names belong.

@@ -259,12 +259,8 @@ pub(crate) fn judge_auditor(map: &ClusterMap, caller: &Caller) -> Result<(), Api
 
 /// Quotes text as one shell word, because users copy commands from error messages.
 fn for_shell(text: &str) -> String {
-    let is_plain = |character: char| character.is_ascii_alphanumeric() || ":._-@/".contains(character);
-    if text.chars().all(is_plain) { text.to_owned() } else { quoted(text) }
-}
-
-fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
+    let quoted = shlex::Quoter::new().allow_nul(true).quote(text);
+    quoted.expect("only a zero byte can fail, and it is allowed").into_owned()
 }
 
 /// The error for a caller whom this credential doesn't identify.
@@ -304,7 +300,7 @@ impl From<Refusal> for ApiError {
                 roles => ("ROLE", format!(", where ROLE is {}", roles.join(" or "))),
             };
             let caller = for_shell(&caller.to_string());
-            format!("To allow it: quorate access grant {caller} {role} --on {}{choice}", quoted(pattern))
+            format!("To allow it: quorate access grant {caller} {role} --on {}{choice}", for_shell(pattern))
         };
 
         match on {
@@ -342,6 +338,8 @@ mod tests {
     fn names_are_quoted_as_one_shell_word() {
         assert_eq!(for_shell("key:pay.clerk"), "key:pay.clerk");
         assert_eq!(for_shell("jwt:auth0|5f"), "'jwt:auth0|5f'");
-        assert_eq!(for_shell("jwt:x'$(id)"), r"'jwt:x'\''$(id)'");
+        assert_eq!(for_shell("jwt:x'$(id)"), r#""jwt:x'"'$(id)'"#);
+        assert_eq!(for_shell("orders.*"), "'orders.*'");
+        assert_eq!(for_shell("a\0b"), "'a\0b'");
     }
 }

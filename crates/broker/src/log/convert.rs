@@ -6,10 +6,13 @@ pub mod paging;
 pub(crate) mod positions;
 mod values;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use prost_types::Timestamp;
 use quorate_filter::FilterError;
 use quorate_model::{DeliveryOptions, MessageId, Offset, PartitionId, Reason, Record};
+pub use quorate_proto::time::timestamp;
 use quorate_proto::v1;
 
 use super::read::Consistency;
@@ -90,12 +93,10 @@ pub fn time_ms(time: Timestamp, reason: Reason, field: &str) -> Result<u64, ApiE
     seconds.checked_mul(1_000).and_then(|ms| ms.checked_add(nanos.div_ceil(1_000_000))).ok_or_else(malformed)
 }
 
-/// Converts milliseconds since 1970 to a protobuf timestamp.
+/// Converts milliseconds to the value of a protobuf field, which is always present.
 #[must_use]
-pub fn timestamp(ms: u64) -> Timestamp {
-    let seconds = i64::try_from(ms / 1_000).unwrap_or(i64::MAX);
-    let nanos = i32::try_from(ms % 1_000 * 1_000_000).unwrap_or_default();
-    Timestamp { seconds, nanos }
+pub fn wire_duration(ms: u64) -> Option<prost_types::Duration> {
+    Some(quorate_proto::time::wire_duration(Duration::from_millis(ms)))
 }
 
 /// Parses an etag into a version; an empty etag matches any version. `field` names it in errors.

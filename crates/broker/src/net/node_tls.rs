@@ -9,11 +9,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt;
 use futures::future::{BoxFuture, FutureExt};
 use parking_lot::{Mutex, MutexGuard, RwLock};
+use pem::{EncodeConfig, LineEnding, Pem};
 use quorate_consensus::{Accepted, BoxIo, DiskSpace, Env, Listener};
 use quorate_model::access::NodeCredentials;
 use quorate_model::{ClusterMap, NodeId};
@@ -280,14 +279,9 @@ fn connector(mut client: ClientConfig) -> TlsConnector {
 
 /// Converts concatenated DER certificates to PEM.
 pub(crate) fn certificates_pem(certificates: &[u8]) -> String {
-    const COLUMNS: usize = 64;
-    let pem = |certificate| {
-        let encoded = STANDARD.encode(certificate);
-        let lines = encoded.as_bytes().chunks(COLUMNS).map(|line| String::from_utf8_lossy(line));
-        let lines = lines.fold(String::new(), |text, line| text + &line + "\n");
-        format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
-    };
-    separated(certificates).into_iter().map(pem).collect()
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    let section = |certificate| pem::encode_config(&Pem::new("CERTIFICATE", certificate), config);
+    separated(certificates).into_iter().map(section).collect()
 }
 
 /// Splits concatenated DER certificates.

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use quorate_types::text;
 use serde::{Deserialize, Serialize};
 
 use super::keys::{SealingKey, Signer, SigningKey, random};
@@ -176,11 +177,8 @@ impl KeyringFile {
         if bytes.len() as u64 > FILE_BYTES_MAX {
             return Err(format!("the file is larger than the limit of {FILE_BYTES_MAX} bytes"));
         }
-        if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
-            return Err("the file is UTF-16; save it as UTF-8".to_owned());
-        }
-        let json = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-        let file: Self = serde_json::from_slice(json).map_err(|error| {
+        let json = text::decode(bytes).map_err(|error| error.to_string())?;
+        let file: Self = serde_json::from_str(&json).map_err(|error| {
             // Only errors about field names are passed on. The parser's other errors quote values, which may be
             // secrets.
             let text = error.to_string();

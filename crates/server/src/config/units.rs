@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_model::period::duration_text;
+use quorate_model::period::{duration_text, parse_duration};
 use quorate_model::size::parse_size;
 
 /// The unit of an integer setting, determined by the suffix of its key.
@@ -43,7 +43,7 @@ impl Unit {
             Self::Bytes => parse_size(text),
             Self::BytesPerSecond => parse_size(text.strip_suffix("/s").unwrap_or(text)),
             Self::Milliseconds => {
-                let time = humantime::parse_duration(text).ok()?;
+                let time = parse_duration(text).ok()?;
                 // Reject fractions of a millisecond instead of silently truncating them.
                 time.subsec_nanos().is_multiple_of(1_000_000).then(|| u64::try_from(time.as_millis()).ok())?
             }
@@ -114,6 +114,8 @@ mod tests {
             (Unit::Milliseconds, "500ms", Some(500)),
             (Unit::Milliseconds, "500us", None),
             (Unit::Milliseconds, "64MiB", None),
+            (Unit::Milliseconds, "100years", Some(3_155_760_000_000)),
+            (Unit::Milliseconds, "18446744073709551615s 1000ms", None),
             (Unit::Count, "10", Some(10)),
             (Unit::Count, "10k", None),
         ];

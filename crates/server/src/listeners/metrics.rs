@@ -13,6 +13,7 @@ use quorate_broker::connections::{Connection, ConnectionLimits, RequestKind, gua
 use quorate_broker::limits::{HEADER_LIST_BYTES, READY_POLL, READY_WAIT_MAX};
 use quorate_broker::node::{ListenerContext, Probe};
 use quorate_consensus::Listener;
+use quorate_model::period::{duration_text, parse_duration};
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -148,10 +149,10 @@ impl ReplicasQuery {
 /// Parses the value of the parameter `name` as seconds, or as a duration with a unit.
 fn duration(name: &str, value: &str, shortest: Duration) -> Result<Duration, String> {
     let seconds = value.parse().ok().map(Duration::from_secs);
-    let asked = seconds.or_else(|| humantime::parse_duration(value).ok());
+    let asked = seconds.or_else(|| parse_duration(value).ok());
     asked.filter(|asked| (shortest..=READY_WAIT_MAX).contains(asked)).ok_or_else(|| {
-        let from = humantime::format_duration(shortest);
-        let to = humantime::format_duration(READY_WAIT_MAX);
+        let from = duration_text(shortest);
+        let to = duration_text(READY_WAIT_MAX);
         format!("{name}: {value:?} isn't accepted; expected seconds, or a duration such as 5m, from {from} up to {to}")
     })
 }

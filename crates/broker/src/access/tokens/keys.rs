@@ -4,7 +4,7 @@ use std::path::Path;
 
 use jsonwebtoken::jwk::{Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind};
-use quorate_model::pem;
+use quorate_model::{pem, text};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
@@ -99,10 +99,10 @@ pub(super) fn read(path: &Path) -> Result<LoadedKeys, String> {
 }
 
 /// The keys in a JSON Web Key Set, or in PEM format.
-pub(super) fn parse(text: &[u8]) -> Result<Vec<Key>, String> {
-    let text = pem::text(text);
-    let keys: Vec<Key> = if text.contains(PEM_BEGIN) {
-        let sections = text.split(PEM_BEGIN).skip(1).map(|section| format!("{PEM_BEGIN}{section}"));
+pub(super) fn parse(content: &[u8]) -> Result<Vec<Key>, String> {
+    let pem = pem::text(content);
+    let keys: Vec<Key> = if pem.contains(PEM_BEGIN) {
+        let sections = pem.split(PEM_BEGIN).skip(1).map(|section| format!("{PEM_BEGIN}{section}"));
         let key = |section: String| {
             let bytes = section.as_bytes();
             let parsed = DecodingKey::from_rsa_pem(bytes)
@@ -112,8 +112,9 @@ pub(super) fn parse(text: &[u8]) -> Result<Vec<Key>, String> {
         };
         sections.filter_map(key).collect()
     } else {
-        let set: KeySet = serde_json::from_str(&text)
-            .map_err(|error| format!("isn't a JSON Web Key Set or a public key in PEM format: {error}"))?;
+        let neither = |why: String| format!("isn't a JSON Web Key Set or a public key in PEM format: {why}");
+        let json = text::decode(content).map_err(|error| neither(error.to_string()))?;
+        let set: KeySet = serde_json::from_str(&json).map_err(|error| neither(error.to_string()))?;
         set.keys.into_iter().filter_map(|jwk| Key::of_jwk(serde_json::from_value(jwk).ok()?)).collect()
     };
     if keys.is_empty() {

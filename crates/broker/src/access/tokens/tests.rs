@@ -219,6 +219,12 @@ fn a_token_stays_valid_until_its_own_key_is_withdrawn() {
 }
 
 #[test]
+fn the_id_of_a_key_keeps_its_characters_outside_ascii() {
+    let keys = keys::parse(set(&[Signer::ec().jwk(&json!({"kid": "clé"}))]).as_bytes()).unwrap();
+    assert_eq!(keys[0].id.as_deref(), Some("clé"));
+}
+
+#[test]
 fn appending_to_a_pem_file_keeps_tokens_valid() {
     let directory = tempfile::tempdir().unwrap();
     let [old, new] = [(); 2].map(|()| KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap());

@@ -103,7 +103,7 @@ mod tests {
     }
 
     fn every(interval: &str) -> Timing {
-        Timing::Interval(humantime::parse_duration(interval).unwrap().as_secs() * 1_000)
+        Timing::Interval(quorate_model::period::parse_duration(interval).unwrap().as_secs() * 1_000)
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::RwLock;
 use quorate_model::pem;
+use quorate_model::period::rfc3339_seconds;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -266,7 +267,7 @@ fn read(files: &TlsFiles) -> Result<CertifiedKey, CertificateError> {
 
 /// Why the certificate isn't valid now, if it has expired or isn't valid yet.
 fn date_problem(key: &CertifiedKey) -> Option<String> {
-    let date = |time: UnixTime| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
+    let date = |time: UnixTime| rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
     match verify(key) {
         Err(Error::InvalidCertificate(Fault::ExpiredContext { not_after, .. })) => {
             Some(format!("expired on {}; clients need a new one", date(not_after)))
