@@ -21,6 +21,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let text = String::from_utf8_lossy(&message.data);
         println!("{}/{}\t{text}", message.partition, message.offset);
     }
-    eprintln!("to continue later, start at {:?}", reader.positions());
+    eprintln!("to continue later, start at {:?}", reader.resume_positions());
     Ok(())
 }

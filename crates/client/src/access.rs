@@ -11,7 +11,6 @@ pub use quorate_types::AccessMode;
 use crate::call::{TimedChannel, call};
 use crate::client::Client;
 use crate::error::{Cause, ClientError};
-use crate::known_fields::call_with_settings;
 use crate::wire::request_id;
 
 /// Manages the access mode, API keys, grants and quotas of a cluster; from [`Client::access`].
@@ -133,7 +132,7 @@ pub struct Refusal {
     pub last: SystemTime,
 }
 
-/// The refusals of all nodes that responded; from [`Access::refusal_report`].
+/// The refusals of all nodes that responded; from [`Access::refusals`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RefusalReport {
@@ -269,19 +268,6 @@ impl Access {
         Ok(answered.await.into_result()?.authority)
     }
 
-    /// Hides the secret of a push subscription from backups and mirrors whose key may not update that subscription.
-    /// Only a cluster that has skipped version 0.3.0 needs this call, because the others already hide the secret. This
-    /// can't be undone.
-    ///
-    /// # Errors
-    /// `PERMISSION_DENIED`; `NOT_YET_SUPPORTED` until the upgrade is finished.
-    pub async fn restrict_push_secrets(&self) -> Result<(), ClientError> {
-        let answered = call(self.client.router(), "RestrictPushSecrets", |channel| {
-            Box::pin(async move { client(channel).restrict_push_secrets(pb::RestrictPushSecretsRequest {}).await })
-        });
-        answered.await.into_result().map(drop).map_err(ClientError::unknown_rpc_as_unsupported)
-    }
-
     /// Gives a caller a role.
     ///
     /// # Errors
@@ -327,15 +313,8 @@ impl Access {
             subscriptions: limits.subscriptions,
             schemas: limits.schemas,
         };
-        let request = pb::SetQuotaRequest { quota: Some(quota.clone()) };
-        // Older nodes don't know these four limits. Setting one must fail at such a node, but removing one (0) is no
-        // error, so the check for unknown fields sees only the limits above 0.
-        let [topics, partitions, subscriptions, schemas] =
-            [quota.topics, quota.partitions, quota.subscriptions, quota.schemas]
-                .map(|it| it.filter(|limit| *limit > 0));
-        let required =
-            pb::SetQuotaRequest { quota: Some(pb::Quota { topics, partitions, subscriptions, schemas, ..quota }) };
-        let answered = call_with_settings(self.client.router(), "SetQuota", &required, |channel| {
+        let request = pb::SetQuotaRequest { quota: Some(quota) };
+        let answered = call(self.client.router(), "SetQuota", |channel| {
             let request = request.clone();
             Box::pin(async move { client(channel).set_quota(request).await })
         });
@@ -379,15 +358,7 @@ impl Access {
     ///
     /// # Errors
     /// `PERMISSION_DENIED`.
-    pub async fn refusals(&self) -> Result<Vec<Refusal>, ClientError> {
-        Ok(self.refusal_report().await?.refusals)
-    }
-
-    /// Like [`Access::refusals`], with the nodes that didn't answer.
-    ///
-    /// # Errors
-    /// `PERMISSION_DENIED`.
-    pub async fn refusal_report(&self) -> Result<RefusalReport, ClientError> {
+    pub async fn refusals(&self) -> Result<RefusalReport, ClientError> {
         let answered = call(self.client.router(), "ListRefusals", |channel| {
             Box::pin(async move { client(channel).list_refusals(pb::ListRefusalsRequest {}).await })
         });

@@ -167,8 +167,8 @@ async fn send<Q: Batched>(address: Arc<str>, channel: TimedChannel, batch: Vec<Q
         Ok(Err(status)) => ClientError::from_status(&status),
         Err(_) => ClientError::new(Cause::ConnectionLost, format!("{address} didn't answer {} in time", Q::RPC)),
     };
-    // The node refused the whole batch, for example because it is too old to know the RPC. Dropping the channels makes
-    // each caller send its request alone.
+    // The node refused the whole batch, which may be due to a single request. Dropping the channels makes each caller
+    // send its request alone.
     if !is_accepted && error.executed() == Executed::No {
         waiting.callers.clear();
     }

@@ -7,13 +7,10 @@
 //! | task | one worker, until it is done | topic `BUS.tasks`, a subscription for each task |
 //! | saga | one worker per step, in order | keyed topic `BUS.sagas`, a subscription per action and compensation |
 //!
-//! The broker's `SagaService` runs the sagas. If the cluster is too old to have that service, the module `direct` runs
-//! them in the client, and appends each state of a saga to the topic. docs/clients/bus-protocol.md specifies the bus
-//! for other languages.
+//! The broker's `SagaService` runs the sagas. docs/clients/bus-protocol.md specifies the bus for other languages.
 
 mod attempts;
 mod definition;
-mod direct;
 mod event_options;
 mod execute;
 mod handler;
@@ -38,14 +35,14 @@ pub use quorate_types::saga::{SagaFailure, SagaIntervention, SagaStatus, SagaSte
 pub use saga::{SagaCall, SagaState};
 pub use sagas::{SagaQuery, Sagas};
 pub use settings::{BusOptions, BusSettings};
-pub use task_options::{SubmitOptions, TaskOptions};
+pub use task_options::SubmitOptions;
 pub use tasks::ScheduleOptions;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_types::saga::{ACK_DEADLINE, DEADLINE, deadlines_subscription, filter};
+use quorate_types::saga::{ACK_DEADLINE, filter};
 use quorate_types::{Executed, NameError, Reason, TopicName};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio_util::sync::CancellationToken;
@@ -100,8 +97,6 @@ struct Parts {
     events: CachedPublisher,
     tasks: CachedPublisher,
     sagas: Sagas,
-    /// Ensures that the deadline handler is started only once.
-    deadlines: Once,
     settings: BusSettings,
     options: BusOptions,
     stopping: CancellationToken,
@@ -163,7 +158,6 @@ impl Bus {
             outcomes: Outcomes::default(),
             events: CachedPublisher::default(),
             tasks: CachedPublisher::default(),
-            deadlines: Once::new(),
             settings,
             options,
             task_checks: TaskChecks::default(),
@@ -216,10 +210,6 @@ impl Bus {
         let _ = tokio::time::timeout(self.0.settings.stop_patience, self.0.work.wait()).await;
     }
 
-    fn watch_deadlines(&self) {
-        self.0.deadlines.call_once(|| work::take_deadlines(self));
-    }
-
     /// Creates the bus's topics again after one was deleted, and then the subscriptions of this program's started
     /// handlers.
     async fn restore(&self) -> Result<(), ClientError> {
@@ -244,7 +234,7 @@ impl Bus {
         let options = self.0.options_of(kind, name);
         let mut update = options.update_of(&found, &format!("{}.failed", self.0.name));
         if let Some(of_step) = options.update_of_step().filter(|_| kind.is_step() && update.is_none()) {
-            update = (!self.0.client.subscriptions().describe(&found.name).await?.retries_steps).then_some(of_step);
+            update = (!found.retries_steps).then_some(of_step);
         }
         if let Some(update) = update {
             self.0.client.subscriptions().update(&found.name, update).await?;
@@ -262,13 +252,12 @@ impl Bus {
             Kind::Task => (format!("{bus}.task.{name}"), "tasks", format!("attributes.task == \"{name}\"")),
             Kind::Action => (format!("{bus}.do.{name}"), "sagas", filter(&format!("do:{name}"))),
             Kind::Compensation => (format!("{bus}.undo.{name}"), "sagas", filter(&format!("undo:{name}"))),
-            Kind::Deadline => (deadlines_subscription(bus), "sagas", filter(DEADLINE)),
             Kind::Request => return Ok(None),
         };
 
         let HandlerOptions { attempts, retry_policy, .. } = self.0.options_of(kind, name);
         let ordered = kind == Kind::Task && options.ordered_tasks.contains(name);
-        let is_step = matches!(kind, Kind::Action | Kind::Compensation | Kind::Deadline);
+        let is_step = kind.is_step();
         let dead_letters = DeadLetterPolicy {
             topic: format!("{bus}.failed"),
             max_delivery_attempts: attempts.or(Some(settings.attempts)),
@@ -318,16 +307,8 @@ async fn create_topics(client: &Client, bus: &str, settings: &BusSettings) -> Re
     for topic in ["events", "failed"] {
         client.topics().create_if_missing(spec(topic)).await?;
     }
-    match client
-        .topics()
-        .with_queue(true)
-        .with_acknowledged_retention(Some(FINISHED_TASKS_KEPT))
-        .create_if_missing(spec("tasks"))
-        .await
-    {
-        Err(error) if error.is(Reason::NotYetSupported) => client.topics().create_if_missing(spec("tasks")).await?,
-        outcome => outcome?,
-    };
+    let queues = client.topics().with_queue(true).with_acknowledged_retention(Some(FINISHED_TASKS_KEPT));
+    queues.create_if_missing(spec("tasks")).await?;
     client.topics().create_keyed_if_missing(spec("sagas")).await.map(drop)
 }
 

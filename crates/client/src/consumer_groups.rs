@@ -69,7 +69,7 @@ pub struct ShareGroup {
     pub state: String,
     /// Number of members.
     pub member_count: u32,
-    /// The members. [`ConsumerGroups::list_with_share_groups`] leaves this empty.
+    /// The members. [`ConsumerGroups::list`] leaves this empty.
     pub members: Vec<GroupMember>,
     /// The subscriptions through which the group consumes, as far as the caller may see them. A list of groups has
     /// only the first 100 for each group.
@@ -118,7 +118,7 @@ pub struct ConsumerGroupList {
     pub groups: Vec<ConsumerGroup>,
     /// A warning for each coordinator that didn't answer. The groups of that coordinator are missing from the list.
     pub warnings: Vec<String>,
-    /// The share groups, by name. Only [`ConsumerGroups::list_with_share_groups`] returns any.
+    /// The share groups, by name.
     pub share_groups: Vec<ShareGroup>,
 }
 
@@ -167,30 +167,19 @@ fn service(channel: TimedChannel) -> ConsumerGroupServiceClient<TimedChannel> {
 }
 
 impl ConsumerGroups {
-    /// Lists the groups that the caller may see, without their members and partitions.
+    /// Lists the consumer groups and share groups that the caller may see, without their members and partitions.
     ///
     /// # Errors
     /// If no node answers.
     pub async fn list(&self) -> Result<ConsumerGroupList, ClientError> {
-        self.list_pages(pb::ListConsumerGroupsRequest::default()).await
-    }
-
-    /// Like [`ConsumerGroups::list`], and also lists the share groups. A node of an older release returns none.
-    ///
-    /// # Errors
-    /// If no node answers.
-    pub async fn list_with_share_groups(&self) -> Result<ConsumerGroupList, ClientError> {
-        self.list_pages(pb::ListConsumerGroupsRequest { include_share_groups: true, ..Default::default() }).await
-    }
-
-    async fn list_pages(&self, mut request: pb::ListConsumerGroupsRequest) -> Result<ConsumerGroupList, ClientError> {
+        let mut request = pb::ListConsumerGroupsRequest { include_share_groups: true, ..Default::default() };
         let mut list = ConsumerGroupList::default();
         loop {
             let answered = call(self.0.router(), "ListConsumerGroups", |channel| {
                 let request = request.clone();
                 Box::pin(async move { service(channel).list_consumer_groups(request).await })
             });
-            let page = answered.await.into_result().map_err(explained)?;
+            let page = answered.await.into_result()?;
             list.groups.extend(page.groups.into_iter().map(group_of));
             list.share_groups.extend(page.share_groups.into_iter().map(share_group_of));
             list.warnings.extend(page.warnings);
@@ -234,7 +223,7 @@ impl ConsumerGroups {
             let request = request.clone();
             Box::pin(async move { service(channel).get_consumer_group(request).await })
         });
-        answered.await.into_result().map_err(explained)
+        answered.await.into_result()
     }
 
     /// Sets the committed offsets of a group without members, all or none, and returns them. Creates the group if it
@@ -273,7 +262,7 @@ impl ConsumerGroups {
         match &answered.outcome {
             // An earlier attempt, whose response was lost, has deleted the group.
             Err(error) if error.is(Reason::GroupNotFound) && answered.earlier_attempt_lost => Ok(()),
-            _ => answered.into_result().map(drop).map_err(explained),
+            _ => answered.into_result().map(drop),
         }
     }
 
@@ -293,18 +282,8 @@ impl ConsumerGroups {
             let request = request.clone();
             Box::pin(async move { service(channel).set_consumer_group_offsets(request).await })
         });
-        let offsets = answered.await.into_result().map_err(explained)?.offsets.into_iter();
+        let offsets = answered.await.into_result()?.offsets.into_iter();
         Ok(offsets.map(|it| GroupOffset { topic: it.topic, partition: it.partition, offset: it.offset }).collect())
-    }
-}
-
-/// Names the likely cause if a node doesn't know the service.
-fn explained(error: ClientError) -> ClientError {
-    match error.cause() {
-        Cause::Unrecognised { code, .. } if *code == tonic::Code::Unimplemented as i32 => {
-            error.with_note("the node is of a release without consumer groups")
-        }
-        _ => error,
     }
 }
 

@@ -66,7 +66,7 @@ impl Cluster {
     /// stuck once it has waited for `stuck_after`, which is at most 7 days.
     ///
     /// # Errors
-    /// If no node answers, or it is of a release without this call.
+    /// If no node answers.
     pub async fn diagnose(&self, stuck_after: Duration) -> Result<Diagnosis, ClientError> {
         let response = call(self.client().router(), "Diagnose", |channel| {
             let request = pb::DiagnoseRequest { stuck_after: Some(wire_duration(stuck_after)), ..Default::default() };

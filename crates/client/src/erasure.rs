@@ -60,7 +60,7 @@ impl Cluster {
     /// also sets the interval of regular erasures; zero ends them.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`; `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    /// `INVALID_ARGUMENT`.
     pub async fn erase(&self, every: Option<Duration>) -> Result<u64, ClientError> {
         let request = pb::EraseClusterRequest { every: every.map(wire_duration), request_id: request_id() };
         let answered = call(self.client().router(), "EraseCluster", |channel| {

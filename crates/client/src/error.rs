@@ -207,16 +207,6 @@ impl ClientError {
         Self::new(Cause::InvalidSetting, message)
     }
 
-    /// Reports an RPC that the node lacks as `NOT_YET_SUPPORTED`.
-    pub(crate) fn unknown_rpc_as_unsupported(self) -> Self {
-        match self.cause() {
-            Cause::Unrecognised { code, .. } if *code == Code::Unimplemented as i32 => {
-                Self::known(Reason::NotYetSupported, "the node runs an older version, which doesn't know this request")
-            }
-            _ => self,
-        }
-    }
-
     pub(crate) fn with_executed(mut self, executed: Executed) -> Self {
         Arc::make_mut(&mut self.0).executed = executed;
         self

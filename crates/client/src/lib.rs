@@ -42,7 +42,6 @@
 //! | `schemas` | [`Schemas`]: the formats that topics enforce |
 //! | `streams` | [`Streams`]: event sourcing on keyed topics; [`Projection`] |
 //! | `bus` | with the feature `bus`: requests, events, tasks and sagas between services |
-//! | `details` | [`MessageDetails`]: a message with its publisher and its envelope |
 //! | `envelope` | with the feature `envelope`: end-to-end encryption and signatures, `Keyring` |
 //! | `blobs` | with the feature `blobs`: payloads of any size |
 //! | `json` | with the feature `json`: values in messages, `Message::json` and `ReceivedMessage::json` |
@@ -72,7 +71,6 @@ mod cluster;
 mod connection;
 mod consumer_groups;
 mod consumer_name;
-mod details;
 mod diagnosis;
 #[cfg(feature = "envelope")]
 mod envelope;
@@ -80,7 +78,6 @@ mod erasure;
 mod error;
 #[cfg(any(test, feature = "json"))]
 mod json;
-mod known_fields;
 mod message;
 mod messages;
 #[cfg(feature = "otel")]
@@ -117,8 +114,7 @@ pub use blobs::{Blob, BlobReader, Blobs, PublishedBlob};
 #[cfg(feature = "bus")]
 pub use bus::{
     Bus, BusOptions, BusSettings, EventOptions, HandlerError, HandlerOptions, MessageCall, Saga, SagaCall, SagaFailure,
-    SagaIntervention, SagaQuery, SagaState, SagaStatus, SagaStep, Sagas, ScheduleOptions, SubmitOptions, TaskOptions,
-    step,
+    SagaIntervention, SagaQuery, SagaState, SagaStatus, SagaStep, Sagas, ScheduleOptions, SubmitOptions, step,
 };
 pub use client::{Client, ClientBuilder};
 pub use cluster::{Cluster, HealthStatus, NodeEncryption, NodeHealth, NodeMetrics};
@@ -129,7 +125,6 @@ pub use consumer_groups::{
     ConsumerGroup, ConsumerGroupList, ConsumerGroups, GroupMember, GroupOffset, GroupPartition, GroupPosition,
     ShareGroup,
 };
-pub use details::{Envelope, MessageDetails};
 pub use diagnosis::{Diagnosis, Finding, FindingSubject};
 #[cfg(feature = "envelope")]
 pub use envelope::{
@@ -138,18 +133,18 @@ pub use envelope::{
 };
 pub use erasure::{Erasure, NodeErasure};
 pub use error::{Cause, ClientError, EnvelopeFault};
-pub use message::{Message, ReceivedMessage};
+pub use message::{Envelope, Message, ReceivedMessage};
 pub use messages::{
     Cancellation, Deletion, MessagePage, MessageQuery, MessageState, MessageStatus, Messages, UnknownReason,
 };
-pub use placement::replicas::{ClusterReport, DivergedCopy, VerifiedPartition};
+pub use placement::replicas::{DivergedCopy, VerifiedPartition};
 pub use placement::{ClusterStatus, NodeStatus, PartitionCondition, PlannedMove, ReplicaMove};
 pub use proxy::Proxy;
 pub use publisher::{PublishError, Published, Publisher, PublisherBuilder, Receipt, Totals};
-pub use reader::{DetailsReader, Reader, ReaderBuilder, Start};
+pub use reader::{Reader, ReaderBuilder, Start};
 pub use requests::{Gathered, Replier, Reply, Request, RequestBuilder};
 pub use retry::RetrySettings;
-pub use routes::{Route, RouteDetails, RouteStrategy, RouteTested, Routes, SkipUnhealthy};
+pub use routes::{Route, RouteStrategy, RouteTested, Routes, SkipUnhealthy};
 pub use routing::{ClusterView, Leadership, NodeView, PartitionView, TopicView};
 pub use schedules::{Missed, Schedule, ScheduleSpec, ScheduleStatus, Schedules, Timing};
 pub use schemas::{
@@ -159,12 +154,12 @@ pub use store::{Change, Entry, Store, Watch};
 #[cfg(feature = "json")]
 pub use streams::Aggregate;
 pub use streams::{Expected, Projection, Streams, Version};
-pub use subscriber::{Delivery, Settled, Subscriber, SubscriberBuilder, SubscriberControl};
+pub use subscriber::{CloseOutcome, Delivery, Settled, Subscriber, SubscriberBuilder, SubscriberControl};
 pub use subscriptions::{
     CircuitBreaker, Consumer, ConsumerKind, ConsumerState, DeadLetterPolicy, DeliveryControls, FilterFailure,
     FilterTest, FilterTested, Ownership, PartitionProgress, Push, PushFormat, Redrive, Redriven, RetryPolicy,
-    SkippedTotals, Subscription, SubscriptionDetails, SubscriptionNumbers, SubscriptionPartitionStatus,
-    SubscriptionSpec, SubscriptionUpdate, Subscriptions,
+    SkippedTotals, Subscription, SubscriptionNumbers, SubscriptionPartitionStatus, SubscriptionSpec,
+    SubscriptionUpdate, Subscriptions,
 };
 pub use trace::{SubscriptionTrace, Trace, TraceCopy, TraceEvent};
 pub use transaction::{Committed, Decided, HalfMessage, Hold, PendingTransaction, PendingTransactions, Transaction};
@@ -173,7 +168,7 @@ pub use zones::Zones;
 
 pub use topics::{
     CleanupStatus, Compaction, CreatedTopic, DeletedTopic, LocalRetention, PartitionStatus, Retention, TierStatus,
-    Topic, TopicDetails, TopicOptions, TopicSpec, TopicUpdate, Topics, Unhandled, UnhandledStatus,
+    Topic, TopicOptions, TopicSpec, TopicUpdate, Topics, Unhandled, UnhandledStatus,
 };
 
 pub use quorate_types::forecast::{Accuracy, BacklogForecast, Forecast};

@@ -145,6 +145,22 @@ pub struct ReceivedMessage {
     pub expire_at_ms: Option<u64>,
     /// The payload.
     pub data: Bytes,
+    /// The authenticated caller that published the message, such as `key:billing`. `None` in an open cluster.
+    pub publisher_id: Option<Arc<str>>,
+    /// The verified envelope, if a keyring has opened the message.
+    pub envelope: Option<Box<Envelope>>,
+}
+
+/// The verified header of an end-to-end envelope.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Envelope {
+    /// The key that encrypted the data. `None`: the data was only signed.
+    pub key_id: Option<String>,
+    /// The signer's name in the reader's keyring. `None`: the data wasn't signed.
+    pub signer: Option<String>,
+    /// The topic that the message was sealed for.
+    pub topic: String,
 }
 
 impl ReceivedMessage {
@@ -203,6 +219,8 @@ impl ReceivedMessage {
             deliver_at_ms: (record.options.deliver_at_ms > 0).then_some(record.options.deliver_at_ms),
             expire_at_ms: (record.options.expire_at_ms > 0).then_some(record.options.expire_at_ms),
             data: record.data,
+            publisher_id: record.publisher,
+            envelope: None,
         }
     }
 }

@@ -8,7 +8,6 @@ use std::time::SystemTime;
 
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::message_service_client::MessageServiceClient;
-use quorate_types::Reason;
 use quorate_types::limits::DELETIONS_MAX;
 
 pub use self::status::{Cancellation, MessageState, MessageStatus, UnknownReason};
@@ -16,10 +15,10 @@ pub(crate) use self::waits::Waits;
 use crate::ANSWER_BYTES_MAX;
 use crate::call::call;
 use crate::client::Client;
-use crate::details::MessageDetails;
 use crate::error::{Cause, ClientError};
 use crate::message::ReceivedMessage;
 use crate::reader::Start;
+use crate::subscriber::received;
 use crate::wire::since_epoch_ms;
 
 /// The most messages that a node lists in one page.
@@ -116,14 +115,6 @@ impl Messages {
     /// # Errors
     /// `MESSAGE_NOT_FOUND`; `INVALID_ARGUMENT` if `message_id` is malformed.
     pub async fn get(&self, message_id: impl Into<String>) -> Result<ReceivedMessage, ClientError> {
-        Ok(self.describe(message_id).await?.message)
-    }
-
-    /// Like [`Messages::get`], and also returns the message's publisher.
-    ///
-    /// # Errors
-    /// As [`Messages::get`].
-    pub async fn describe(&self, message_id: impl Into<String>) -> Result<MessageDetails, ClientError> {
         let request = pb::GetMessageRequest { message_id: message_id.into() };
         let response = call(self.client.router(), "GetMessage", |channel| {
             let request = request.clone();
@@ -141,27 +132,19 @@ impl Messages {
     /// # Errors
     /// `TOPIC_NOT_FOUND`, `PARTITION_NOT_FOUND`, `INVALID_FILTER`; `NO_LEADER` while a partition has no leader.
     pub async fn list(&self, query: &MessageQuery, limit: usize) -> Result<Vec<ReceivedMessage>, ClientError> {
-        Ok(self.describe_all(query, limit).await?.into_iter().map(|details| details.message).collect())
-    }
-
-    /// Like [`Messages::list`], and also returns each message's publisher.
-    ///
-    /// # Errors
-    /// As [`Messages::list`].
-    pub async fn describe_all(&self, query: &MessageQuery, limit: usize) -> Result<Vec<MessageDetails>, ClientError> {
         self.collect_pages(query.to_wire(None), limit).await
     }
 
-    /// Like [`Messages::describe_all`], but lists the newest messages first, by publish time across all partitions.
+    /// Like [`Messages::list`], but lists the newest messages first, by publish time across all partitions.
     /// The list ends at the query's `start`, which can't be [`Start::Last`].
     ///
     /// # Errors
-    /// As [`Messages::list`]; `NOT_YET_SUPPORTED` if the node runs 0.4.0 or an earlier release.
+    /// As [`Messages::list`].
     pub async fn describe_newest(
         &self,
         query: &MessageQuery,
         limit: usize,
-    ) -> Result<Vec<MessageDetails>, ClientError> {
+    ) -> Result<Vec<ReceivedMessage>, ClientError> {
         self.collect_pages(query.to_newest_first(limit), limit).await
     }
 
@@ -169,7 +152,7 @@ impl Messages {
         &self,
         mut request: pb::ListMessagesRequest,
         limit: usize,
-    ) -> Result<Vec<MessageDetails>, ClientError> {
+    ) -> Result<Vec<ReceivedMessage>, ClientError> {
         let mut messages = Vec::new();
         loop {
             let page = self.send_list(request.clone()).await?;
@@ -190,8 +173,7 @@ impl Messages {
     /// As [`Messages::list`]; `INVALID_PAGE_TOKEN`.
     pub async fn page(&self, query: &MessageQuery, next: Option<String>) -> Result<MessagePage, ClientError> {
         let page = self.send_list(query.to_wire(next)).await?;
-        let messages = page.messages.into_iter().map(|wire| present(wire).map(|details| details.message));
-        let messages = messages.collect::<Result<_, _>>()?;
+        let messages = page.messages.into_iter().map(present).collect::<Result<_, _>>()?;
         Ok(MessagePage { messages, next: Some(page.next_page_token).filter(|token| !token.is_empty()) })
     }
 
@@ -203,12 +185,7 @@ impl Messages {
                 client.max_decoding_message_size(ANSWER_BYTES_MAX).list_messages(request).await
             })
         });
-        let page = response.await.into_result()?;
-        if request.newest_first && !page.newest_first {
-            let text = "the node runs an older version, which can't list messages newest first";
-            return Err(ClientError::known(Reason::NotYetSupported, text).with_fact("field", "newest_first"));
-        }
-        Ok(page)
+        response.await.into_result()
     }
 
     /// Deletes messages, so that no reader or subscription receives them. This also cancels a delayed message. The data
@@ -248,6 +225,6 @@ impl Messages {
     }
 }
 
-fn present(wire: pb::ReceivedMessage) -> Result<MessageDetails, ClientError> {
-    MessageDetails::from_wire(&Arc::from(wire.topic.as_str()), wire)
+fn present(wire: pb::ReceivedMessage) -> Result<ReceivedMessage, ClientError> {
+    received(&Arc::from(wire.topic.as_str()), wire)
 }

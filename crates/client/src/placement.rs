@@ -8,14 +8,19 @@ use std::time::SystemTime;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::cluster_service_client::ClusterServiceClient;
 use quorate_types::NodeId;
+use quorate_types::forecast::Forecast;
 
+use self::replicas::DivergedCopy;
 use crate::call::call;
 use crate::cluster::Cluster;
+use crate::diagnosis::forecast;
 use crate::error::ClientError;
 use crate::wire::system_time;
 
-/// The current status of a cluster; from [`Cluster::status`].
+/// The current status of a cluster; from [`Cluster::status`]. Its maps of partitions are keyed by topic and number,
+/// and the metadata group has no topic.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ClusterStatus {
     /// The cluster's name.
     pub cluster: String,
@@ -29,10 +34,27 @@ pub struct ClusterStatus {
     pub partitions: u32,
     /// Partitions that are leaderless, under-replicated or being moved. Empty if all are healthy.
     pub conditions: Vec<PartitionCondition>,
+    /// The nodes that don't lead, because their disk hangs or is far slower than those of most nodes.
+    pub slow_disks: Vec<NodeId>,
+    /// For each partition whose replicas differ, the nodes whose replica differs from the others.
+    pub differing: BTreeMap<(Option<String>, u32), Vec<NodeId>>,
+    /// For each partition with a move whose new replica is far behind, the percentage that was copied.
+    pub percent_copied: BTreeMap<(Option<String>, u32), u32>,
+    /// The old data of differing replicas that the nodes have kept. Nodes that don't answer are left out.
+    pub diverged_copies: Vec<DivergedCopy>,
+    /// The forecast of when each node's disk will be full, for the nodes that have a forecast.
+    pub disk_full_in: BTreeMap<NodeId, Forecast>,
+    /// By node, why clients would refuse its certificate, or why its new certificate isn't in use.
+    pub certificate_problems: BTreeMap<NodeId, String>,
+    /// The feature level that the cluster uses.
+    pub feature_level: u32,
+    /// Whether the cluster stays at that level until [`Cluster::finish_upgrade`] is called.
+    pub upgrade_held: bool,
 }
 
 /// The status of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NodeStatus {
     /// The node's id.
     pub node_id: NodeId,
@@ -54,6 +76,11 @@ pub struct NodeStatus {
     pub disk_bytes: u64,
     /// Free space on that file system.
     pub disk_free_bytes: u64,
+    /// When the node's process started, by the node's clock; `None` if the node didn't respond.
+    pub start_time: Option<SystemTime>,
+    /// The highest feature level that the node supports. If it didn't respond, this is the level that it has last
+    /// registered.
+    pub feature_level: u32,
 }
 
 /// The state of a partition that is unhealthy or being moved.
@@ -107,27 +134,13 @@ impl Cluster {
     /// # Errors
     /// If the cluster can't be reached. Individual nodes that don't respond are reported in the result.
     pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
-        self.get_status().await.map(ClusterStatus::from)
-    }
-
-    /// The start time of each node's process, by the node's clock. Omits nodes that don't respond or are too old to
-    /// report it.
-    ///
-    /// # Errors
-    /// If the cluster can't be reached.
-    pub async fn process_starts(&self) -> Result<BTreeMap<NodeId, SystemTime>, ClientError> {
-        let started = self.get_status().await?.nodes.into_iter().filter(|node| node.started_ms > 0);
-        Ok(started.map(|node| (NodeId::new(node.node_id), system_time(node.started_ms))).collect())
-    }
-
-    async fn get_status(&self) -> Result<pb::GetStatusResponse, ClientError> {
         let response = call(self.client().router(), "GetStatus", |channel| {
             Box::pin(async move {
                 let client = ClusterServiceClient::new(channel);
                 client.max_decoding_message_size(crate::ANSWER_BYTES_MAX).get_status(pb::GetStatusRequest {}).await
             })
         });
-        response.await.into_result()
+        response.await.into_result().map(ClusterStatus::from)
     }
 
     /// Starts moving a replica between nodes. Without `from` it adds a replica; without `to` it removes one. The topic
@@ -235,15 +248,40 @@ fn topic(name: String) -> Option<String> {
 }
 
 impl From<pb::GetStatusResponse> for ClusterStatus {
-    fn from(status: pb::GetStatusResponse) -> Self {
-        Self {
-            cluster: status.cluster,
-            version: status.version,
-            metadata_leader: node(status.metadata_leader_node_id),
-            nodes: status.nodes.into_iter().map(NodeStatus::from).collect(),
-            partitions: status.partitions,
-            conditions: status.conditions.into_iter().map(PartitionCondition::from).collect(),
+    fn from(wire: pb::GetStatusResponse) -> Self {
+        let mut status = Self {
+            cluster: wire.cluster,
+            version: wire.version,
+            metadata_leader: node(wire.metadata_leader_node_id),
+            partitions: wire.partitions,
+            feature_level: wire.feature_level,
+            upgrade_held: wire.upgrade_held,
+            ..Self::default()
+        };
+
+        for node in wire.nodes {
+            let node_id = NodeId::new(node.node_id);
+            status.slow_disks.extend(node.disk_is_slow.then_some(node_id));
+            status.disk_full_in.extend(node.disk_full_in.map(|time| (node_id, forecast(time))));
+            if !node.certificate_problem.is_empty() {
+                status.certificate_problems.insert(node_id, node.certificate_problem.clone());
+            }
+            for copy in &node.diverged_copies {
+                let time = system_time(copy.time_ms);
+                status.diverged_copies.push(DivergedCopy { node_id, name: copy.name.clone(), time });
+            }
+            status.nodes.push(node.into());
         }
+
+        for condition in wire.conditions {
+            let key = || (topic(condition.topic.clone()), condition.partition);
+            status.percent_copied.extend(condition.r#move.and_then(|moving| Some((key(), moving.percent_copied?))));
+            if !condition.differing_node_ids.is_empty() {
+                status.differing.insert(key(), nodes(condition.differing_node_ids.clone()));
+            }
+            status.conditions.push(condition.into());
+        }
+        status
     }
 }
 
@@ -260,6 +298,8 @@ impl From<pb::NodeStatus> for NodeStatus {
             leads: status.leads,
             disk_bytes: status.disk_bytes,
             disk_free_bytes: status.disk_free_bytes,
+            start_time: (status.started_ms > 0).then(|| system_time(status.started_ms)),
+            feature_level: status.feature_level,
         }
     }
 }

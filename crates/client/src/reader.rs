@@ -24,7 +24,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use self::cursor::Cursor;
 use self::worker::{Worker, WorkerSettings};
 use crate::client::Client;
-use crate::details::MessageDetails;
 use crate::error::ClientError;
 use crate::message::ReceivedMessage;
 
@@ -114,7 +113,7 @@ impl ReaderBuilder {
 
     /// Reports to `gaps` the partition and the offsets of each gap that consists only of aborted Kafka transactions,
     /// before the reader returns a later message. A gap may be reported twice. No gaps are reported if the reader has a
-    /// filter, or reads from an older node.
+    /// filter.
     pub fn report_aborted(mut self, gaps: mpsc::UnboundedSender<(u32, Range<u64>)>) -> Self {
         self.aborted = Some(gaps);
         self
@@ -179,7 +178,7 @@ impl ReaderBuilder {
 
 /// Messages that were fetched together, with their share of the byte budget.
 struct Chunk {
-    messages: Vec<MessageDetails>,
+    messages: Vec<ReceivedMessage>,
     share: OwnedSemaphorePermit,
 }
 
@@ -190,7 +189,7 @@ struct Chunk {
 #[must_use = "streams do nothing unless polled"]
 pub struct Reader {
     chunks: mpsc::UnboundedReceiver<Result<Chunk, ClientError>>,
-    current: std::vec::IntoIter<MessageDetails>,
+    current: std::vec::IntoIter<ReceivedMessage>,
     share: Option<OwnedSemaphorePermit>,
     positions: BTreeMap<u32, u64>,
     starts: BTreeMap<u32, Start>,
@@ -198,15 +197,8 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Returns the offset after the last returned message, for each partition that has had a message. A later reader
-    /// can continue there with [`Start::Offset`].
-    #[must_use]
-    pub fn positions(&self) -> &BTreeMap<u32, u64> {
-        &self.positions
-    }
-
-    /// Like [`positions`](Self::positions), but also has the partitions without a returned message, if their start
-    /// offset is known. Pass the result to [`ReaderBuilder::resume_from`] to continue later.
+    /// Returns the offset after the last returned message of each partition. A partition without a returned message has
+    /// its start offset, if that is known. Pass the result to [`ReaderBuilder::resume_from`] to continue later.
     #[must_use]
     pub fn resume_positions(&self) -> BTreeMap<u32, u64> {
         self.starts_and(&self.positions)
@@ -230,12 +222,16 @@ impl Reader {
         self.ends.lock().unwrap_or_else(PoisonError::into_inner).get(&partition).copied()
     }
 
-    /// Returns a stream of the same messages, each with its `publisher_id`.
-    pub fn with_details(self) -> DetailsReader {
-        DetailsReader(self)
+    /// Returns the reader unchanged, because every message has its [`publisher_id`](ReceivedMessage::publisher_id).
+    pub fn with_details(self) -> Self {
+        self
     }
+}
 
-    fn poll_details(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<MessageDetails, ClientError>>> {
+impl Stream for Reader {
+    type Item = Result<ReceivedMessage, ClientError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
             if let Some(message) = self.current.next() {
                 self.positions.insert(message.partition, message.offset + 1);
@@ -255,41 +251,6 @@ impl Reader {
                 Poll::Pending => return Poll::Pending,
             }
         }
-    }
-}
-
-impl Stream for Reader {
-    type Item = Result<ReceivedMessage, ClientError>;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_details(context).map_ok(|details| details.message)
-    }
-}
-
-/// A [`Reader`] of [`MessageDetails`]; from [`Reader::with_details`].
-#[derive(Debug)]
-#[must_use = "streams do nothing unless polled"]
-pub struct DetailsReader(pub(crate) Reader);
-
-impl DetailsReader {
-    /// See [`Reader::positions`].
-    #[must_use]
-    pub fn positions(&self) -> &BTreeMap<u32, u64> {
-        self.0.positions()
-    }
-
-    /// See [`Reader::resume_positions`].
-    #[must_use]
-    pub fn resume_positions(&self) -> BTreeMap<u32, u64> {
-        self.0.resume_positions()
-    }
-}
-
-impl Stream for DetailsReader {
-    type Item = Result<MessageDetails, ClientError>;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.0.poll_details(context)
     }
 }
 

@@ -100,7 +100,7 @@ impl RequestBuilder {
     }
 
     /// Sends the request once more, to another replier, if the first fails it or is lost. It may then be executed
-    /// twice. Older nodes ignore this.
+    /// twice.
     pub fn retry_elsewhere(mut self) -> Self {
         self.message.retry_elsewhere = true;
         self

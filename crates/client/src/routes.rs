@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscription_service_client::SubscriptionServiceClient;
-use quorate_types::{Executed, Reason};
+use quorate_types::Reason;
 
 use crate::call::call;
 use crate::client::Client;
 use crate::error::{Cause, ClientError};
-use crate::known_fields::call_with_settings;
 use crate::message::ReceivedMessage;
 use crate::reader::Start;
 use crate::subscriber::received;
@@ -30,8 +29,6 @@ use crate::wire::{duration, request_id, wire_duration};
 #[derive(Debug, Clone)]
 pub struct Routes {
     client: Client,
-    /// The value from [`Routes::with_skip_unhealthy`]; `None` if that wasn't called. `Some(None)` removes the setting.
-    skip_unhealthy: Option<Option<SkipUnhealthy>>,
 }
 
 /// Makes a route with [`RouteStrategy::First`] also skip a destination whose subscriptions are all unhealthy: paused,
@@ -43,16 +40,6 @@ pub struct SkipUnhealthy {
     /// A subscription is too far behind if its oldest unsettled message is older than this: 1 s to 7 days. `None`: the
     /// backlog doesn't matter.
     pub max_backlog_age: Option<Duration>,
-}
-
-/// The result of [`Routes::describe`].
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RouteDetails {
-    /// The route, as [`Routes::get`] returns it.
-    pub route: Route,
-    /// The setting for unhealthy destinations. With `None`, a destination is skipped only if it has no leader.
-    pub skip_unhealthy: Option<SkipUnhealthy>,
 }
 
 /// Where the messages of a topic go, and how they change on the way. Expressions are in CEL, as in the filter of a
@@ -79,6 +66,8 @@ pub struct Route {
     pub data: String,
     /// The topic for messages on which an expression fails. `None`: they are skipped.
     pub dead_letter_topic: Option<String>,
+    /// The setting for unhealthy destinations. With `None`, a destination is skipped only if it has no leader.
+    pub skip_unhealthy: Option<SkipUnhealthy>,
     /// The version of the route's settings. An update fails with `ETAG_MISMATCH` unless its etag is current or empty.
     pub etag: String,
 }
@@ -131,7 +120,7 @@ impl Route {
         Self { name: name.into(), source: source.into(), to, ..Self::default() }
     }
 
-    fn into_wire(self, skip_unhealthy: Option<SkipUnhealthy>) -> pb::Subscription {
+    fn into_wire(self) -> pb::Subscription {
         let strategy = match self.strategy {
             RouteStrategy::First => pb::RouteStrategy::First,
             RouteStrategy::Turns => pb::RouteStrategy::Turns,
@@ -146,7 +135,8 @@ impl Route {
             remove_attributes: self.remove_attributes,
             ordering_key: self.ordering_key,
             data: self.data,
-            skip_unhealthy: skip_unhealthy
+            skip_unhealthy: self
+                .skip_unhealthy
                 .map(|skip| pb::SkipUnhealthy { max_backlog_age: skip.max_backlog_age.map(wire_duration) }),
         };
         let dead_letters = |topic| pb::DeadLetterPolicy { topic, max_delivery_attempts: None };
@@ -181,6 +171,7 @@ impl Route {
             ordering_key: route.ordering_key,
             data: route.data,
             dead_letter_topic: subscription.dead_letter_policy.map(|policy| policy.topic),
+            skip_unhealthy: route.skip_unhealthy.map(|skip| SkipUnhealthy::new(skip.max_backlog_age.map(duration))),
             etag: subscription.etag,
         })
     }
@@ -194,25 +185,9 @@ impl SkipUnhealthy {
     }
 }
 
-impl RouteDetails {
-    fn from_wire(subscription: pb::Subscription) -> Option<Self> {
-        let skip = subscription.route.as_ref()?.skip_unhealthy;
-        let skip_unhealthy = skip.map(|skip| SkipUnhealthy::new(skip.max_backlog_age.map(duration)));
-        Some(Self { route: Route::from_wire(subscription)?, skip_unhealthy })
-    }
-}
-
 impl Routes {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, skip_unhealthy: None }
-    }
-
-    /// Makes later creations and updates through the returned handle set [`SkipUnhealthy`], or remove it with `None`.
-    /// Without this call, an update keeps the route's setting, provided that the caller may look the route up.
-    #[must_use]
-    pub fn with_skip_unhealthy(mut self, skip: Option<SkipUnhealthy>) -> Self {
-        self.skip_unhealthy = Some(skip);
-        self
+        Self { client }
     }
 
     /// Creates a route, which begins with what is published from now on unless `start` says otherwise.
@@ -221,15 +196,14 @@ impl Routes {
     /// `SUBSCRIPTION_EXISTS`, `TOPIC_NOT_FOUND`, `INVALID_FILTER` for an expression that can't be read, `ROUTE_LOOP` if
     /// messages could come back.
     pub async fn create(&self, route: Route, start: Option<Start>) -> Result<Route, ClientError> {
-        let skip = self.skip_unhealthy.flatten();
-        let subscription = Some(route.into_wire(skip));
+        let subscription = Some(route.into_wire());
         let start = start.map(Start::to_wire);
         let request = pb::CreateSubscriptionRequest { subscription, start, request_id: request_id() };
-        let response = call_with_settings(self.client.router(), "CreateSubscription", &request, |channel| {
+        let response = call(self.client.router(), "CreateSubscription", |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).create_subscription(request).await })
         });
-        present(response.await.into_result()?.subscription, skip)
+        present(response.await.into_result()?.subscription)
     }
 
     /// A route by its name.
@@ -237,21 +211,13 @@ impl Routes {
     /// # Errors
     /// `SUBSCRIPTION_NOT_FOUND`, also if the subscription of that name isn't a route.
     pub async fn get(&self, name: impl Into<String>) -> Result<Route, ClientError> {
-        Ok(self.describe(name).await?.route)
-    }
-
-    /// Like [`get`](Self::get), with all settings.
-    ///
-    /// # Errors
-    /// As [`get`](Self::get).
-    pub async fn describe(&self, name: impl Into<String>) -> Result<RouteDetails, ClientError> {
         let request = pb::GetSubscriptionRequest { name: name.into(), without_status: true };
         let response = call(self.client.router(), "GetSubscription", |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).get_subscription(request).await })
         });
         let subscription = response.await.into_result()?.subscription;
-        subscription.and_then(RouteDetails::from_wire).ok_or_else(|| {
+        subscription.and_then(Route::from_wire).ok_or_else(|| {
             let text = format!("subscription {:?} isn't a route", request.name);
             ClientError::known(Reason::SubscriptionNotFound, text)
         })
@@ -262,43 +228,25 @@ impl Routes {
     /// # Errors
     /// If the cluster can't be reached.
     pub async fn list(&self) -> Result<Vec<Route>, ClientError> {
-        Ok(self.describe_all().await?.into_iter().map(|details| details.route).collect())
-    }
-
-    /// Like [`list`](Self::list), with all settings.
-    ///
-    /// # Errors
-    /// As [`list`](Self::list).
-    pub async fn describe_all(&self) -> Result<Vec<RouteDetails>, ClientError> {
         let all = self.client.subscriptions().wire_pages(String::new()).await?;
-        Ok(all.into_iter().filter_map(RouteDetails::from_wire).collect())
+        Ok(all.into_iter().filter_map(Route::from_wire).collect())
     }
 
-    /// Replaces a route's settings for the messages that it hasn't reached yet. Its source can't change.
+    /// Replaces all settings of a route for the messages that it hasn't reached yet. Its source can't change.
     ///
     /// # Errors
     /// As [`create`](Self::create); `SUBSCRIPTION_NOT_FOUND`; `ETAG_MISMATCH`.
     pub async fn update(&self, route: Route) -> Result<Route, ClientError> {
         let paths = ["route", "filter", "dead_letter_policy"].map(str::to_owned).to_vec();
         let update_mask = Some(prost_types::FieldMask { paths });
-        let skip = match self.skip_unhealthy {
-            // An update replaces the whole route, and `Route` has no field for `skip_unhealthy`. So the current value
-            // is read and sent back.
-            None if route.strategy == RouteStrategy::First => match self.describe(&route.name).await {
-                Ok(current) => current.skip_unhealthy,
-                Err(error) if error.is(Reason::PermissionDenied) || error.is(Reason::SubscriptionNotFound) => None,
-                Err(error) => return Err(error.with_executed(Executed::No)),
-            },
-            given => given.flatten(),
-        };
-        let subscription = Some(route.into_wire(skip));
+        let subscription = Some(route.into_wire());
         let request =
             pb::UpdateSubscriptionRequest { subscription, update_mask, request_id: request_id(), adopt: false };
-        let response = call_with_settings(self.client.router(), "UpdateSubscription", &request, |channel| {
+        let response = call(self.client.router(), "UpdateSubscription", |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).update_subscription(request).await })
         });
-        present(response.await.into_result()?.subscription, skip)
+        present(response.await.into_result()?.subscription)
     }
 
     /// Tries a route on the `last` newest messages of its source, 1 to 1,000. Publishes nothing, and the route needn't
@@ -307,7 +255,7 @@ impl Routes {
     /// # Errors
     /// `TOPIC_NOT_FOUND`, `INVALID_FILTER` for an expression that can't be read.
     pub async fn test(&self, route: Route, last: u32) -> Result<RouteTested, ClientError> {
-        let pb::Subscription { topic, filter, route, .. } = route.into_wire(self.skip_unhealthy.flatten());
+        let pb::Subscription { topic, filter, route, .. } = route.into_wire();
         let request = pb::TestRouteRequest { topic, filter, route, last };
         let response = call(self.client.router(), "TestRoute", |channel| {
             let request = request.clone();
@@ -332,13 +280,7 @@ impl Routes {
     }
 }
 
-fn present(subscription: Option<pb::Subscription>, skip: Option<SkipUnhealthy>) -> Result<Route, ClientError> {
-    let missing =
-        || ClientError::new(Cause::Protocol, "the node answered without a route; it may be of an older version");
-    let stored = subscription.and_then(RouteDetails::from_wire).ok_or_else(missing)?;
-    if skip.is_some() && stored.skip_unhealthy.is_none() {
-        let message = "a node of an older version stored the route, without skip_unhealthy";
-        return Err(ClientError::known(Reason::NotYetSupported, message).with_executed(Executed::Maybe));
-    }
-    Ok(stored.route)
+fn present(subscription: Option<pb::Subscription>) -> Result<Route, ClientError> {
+    let missing = || ClientError::new(Cause::Protocol, "the node answered without a route");
+    subscription.and_then(Route::from_wire).ok_or_else(missing)
 }

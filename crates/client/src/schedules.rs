@@ -10,7 +10,6 @@ use quorate_types::{MessageId, Reason};
 
 use crate::call::{Answered, call};
 use crate::error::Cause;
-use crate::known_fields::call_with_settings;
 use crate::wire::{duration, request_id, wire_duration};
 use crate::{Client, ClientError};
 
@@ -42,7 +41,7 @@ pub enum Timing {
     },
     /// At the multiples of this many whole seconds, counted from 1970.
     Every(Duration),
-    /// At a start, and then at an interval. It needs feature level 6.
+    /// At a start, and then at an interval.
     EveryFrom {
         /// Whole seconds.
         interval: Duration,
@@ -265,8 +264,7 @@ macro_rules! ask {
             let request = request.clone();
             Box::pin(async move { ScheduleServiceClient::new(channel).$method(request).await })
         });
-        let answered = answered.await;
-        Answered { outcome: answered.outcome.map_err(ClientError::unknown_rpc_as_unsupported), ..answered }
+        answered.await
     }};
 }
 
@@ -302,21 +300,8 @@ impl Schedules {
     }
 
     async fn send(&self, spec: &ScheduleSpec, create_only: bool, validate_only: bool) -> Result<Schedule, ClientError> {
-        let schedule = spec.to_wire()?;
-        let start_time = schedule.start_time;
-        let request = pb::PutScheduleRequest { schedule: Some(schedule), create_only, validate_only };
-        if start_time.is_none() {
-            return present(ask!(self, put_schedule, "PutSchedule", request).into_result()?.schedule);
-        }
-
-        // A node of 0.4.0 would ignore the start, and publish at other times.
-        let schedule = Some(pb::Schedule { start_time, ..Default::default() });
-        let required = pb::PutScheduleRequest { schedule, ..Default::default() };
-        let answered = call_with_settings(self.client.router(), "PutSchedule", &required, |channel| {
-            let request = request.clone();
-            Box::pin(async move { ScheduleServiceClient::new(channel).put_schedule(request).await })
-        });
-        present(answered.await.into_result().map_err(ClientError::unknown_rpc_as_unsupported)?.schedule)
+        let request = pb::PutScheduleRequest { schedule: Some(spec.to_wire()?), create_only, validate_only };
+        present(ask!(self, put_schedule, "PutSchedule", request).into_result()?.schedule)
     }
 
     /// Returns a schedule with its next times and its status.

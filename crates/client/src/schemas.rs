@@ -8,7 +8,6 @@ use quorate_proto::v1::schema_service_client::SchemaServiceClient;
 pub use quorate_proto::v1::{SchemaCompatibility, SchemaEncoding, SchemaType};
 
 use crate::call::call;
-use crate::known_fields::call_with_settings;
 use crate::{Client, ClientError};
 
 /// The schemas of a cluster; from [`Client::schemas`].
@@ -101,7 +100,6 @@ macro_rules! ask {
         })
         .await
         .into_result()
-        .map_err(ClientError::unknown_rpc_as_unsupported)
     };
 }
 
@@ -164,26 +162,17 @@ impl Schemas {
         definition: &str,
         validate_only: bool,
     ) -> Result<PutSchema, ClientError> {
-        let name = name.to_owned();
-        let definition = definition.to_owned();
-        let force = self.force;
-        let is_full = self.compatibility == SchemaCompatibility::Full;
-        let required = pb::PutSchemaRequest {
+        let request = pb::PutSchemaRequest {
+            name: name.to_owned(),
+            r#type: kind.into(),
+            definition: definition.to_owned(),
+            force: self.force,
+            validate_only,
             descriptor_set: self.descriptor_set.clone(),
             message_name: self.message_name.clone(),
-            compatibility: if is_full { 0 } else { self.compatibility.into() },
-            ..pb::PutSchemaRequest::default()
+            compatibility: self.compatibility.into(),
         };
-        let r#type = kind.into();
-        let compatibility = self.compatibility.into();
-        let request =
-            pb::PutSchemaRequest { name, r#type, definition, force, validate_only, compatibility, ..required.clone() };
-        let answered = call_with_settings(self.client.router(), "PutSchema", &required, |channel| {
-            let request = request.clone();
-            Box::pin(async move { SchemaServiceClient::new(channel).put_schema(request).await })
-        });
-        let answered = answered.await.into_result().map_err(ClientError::unknown_rpc_as_unsupported);
-        let pb::PutSchemaResponse { revision_id, changed } = answered?;
+        let pb::PutSchemaResponse { revision_id, changed } = ask!(self, put_schema, "PutSchema", request)?;
         Ok(PutSchema { revision_id, changed })
     }
 
@@ -259,8 +248,7 @@ impl From<pb::Schema> for Schema {
             };
         Self {
             kind: schema.r#type(),
-            // An older node reports no compatibility, which counts as `Full`.
-            compatibility: schema.compatibility().max(SchemaCompatibility::Full),
+            compatibility: schema.compatibility(),
             name: schema.name,
             revisions: schema.revisions.into_iter().map(revision).collect(),
         }

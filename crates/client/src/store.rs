@@ -180,8 +180,6 @@ impl Store {
 
     /// Like [`list`](Self::list), by partition and then by revision, the oldest first. This list reads the store's
     /// whole log, and a key that is put meanwhile may be listed again.
-    ///
-    /// At a node of 0.4.0, it fails with `NOT_YET_SUPPORTED` if a partition has more than one page.
     pub fn list_by_revision(&self, prefix: &str) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
         self.pages(pb::ListValuesRequest { by_revision: true, ..self.list_request(prefix) })
     }
@@ -200,11 +198,6 @@ impl Store {
                 Box::pin(async move { client.max_decoding_message_size(ANSWER_BYTES_MAX).list_values(request).await })
             });
             let pb::ListValuesResponse { entries, next_page_token: page_token } = answered.await.into_result()?;
-            // A node of 0.4.0 ignores `by_revision`. If its pages are in another order, its page token contains a `~`.
-            if request.by_revision && page_token.contains('~') {
-                let text = "the node runs 0.4.0, which can't list by revision; upgrade all nodes";
-                return Err(ClientError::known(Reason::NotYetSupported, text).with_fact("field", "by_revision"));
-            }
             let next = (!page_token.is_empty()).then_some(pb::ListValuesRequest { page_token, ..request });
             Ok(Some((stream::iter(entries.into_iter().map(Entry::try_from)), (client, next))))
         });

@@ -22,11 +22,11 @@ use quorate_types::{Executed, Reason};
 use crate::ANSWER_BYTES_MAX;
 use crate::call::call_leader;
 use crate::client::Client;
-use crate::details::MessageDetails;
 use crate::error::ClientError;
 use crate::message::{Message, ReceivedMessage};
 use crate::retry::Deadline;
 use crate::routing::TopicRef;
+use crate::subscriber::received;
 use crate::wire::{request_id, wire_message};
 
 /// The streams of a [keyed](crate::Topics::create_keyed) topic; from [`Client::streams`]. Cheap to clone.
@@ -51,7 +51,7 @@ pub struct Streams {
 /// Consecutive events of a stream.
 struct Page {
     /// The events, oldest first, without deleted messages.
-    events: Vec<MessageDetails>,
+    events: Vec<ReceivedMessage>,
     /// The stream's version after these events.
     version: Version,
     /// Whether more events follow that version.
@@ -113,7 +113,7 @@ impl Streams {
             expected_version: expected.into().to_string(),
             events: events.into_iter().map(wire).collect(),
             request_id: request_id(),
-            refuse_long_delays: true,
+            ..Default::default()
         };
 
         let answered =
@@ -152,20 +152,7 @@ impl Streams {
         &self,
         key: &str,
         after: Version,
-        mut each: impl FnMut(ReceivedMessage) -> Result<(), E>,
-    ) -> Result<Version, E> {
-        self.for_each_with_details(key, after, |event| each(event.message)).await
-    }
-
-    /// Like [`for_each`](Self::for_each), with each event's `publisher_id` and envelope.
-    ///
-    /// # Errors
-    /// As [`for_each`](Self::for_each).
-    pub async fn for_each_with_details<E: From<ClientError>>(
-        &self,
-        key: &str,
-        after: Version,
-        each: impl FnMut(MessageDetails) -> Result<(), E>,
+        each: impl FnMut(ReceivedMessage) -> Result<(), E>,
     ) -> Result<Version, E> {
         self.visit(key, after, after == Version::NONE, each).await
     }
@@ -177,7 +164,7 @@ impl Streams {
         key: &str,
         mut after: Version,
         mut may_lack_start: bool,
-        mut each: impl FnMut(MessageDetails) -> Result<(), E>,
+        mut each: impl FnMut(ReceivedMessage) -> Result<(), E>,
     ) -> Result<Version, E> {
         loop {
             let page = self.page(key, after, false).await?;
@@ -204,7 +191,7 @@ impl Streams {
     /// As [`read`](Self::read).
     pub async fn last(&self, key: &str) -> Result<(Option<ReceivedMessage>, Version), ClientError> {
         let mut page = self.page(key, Version::NONE, true).await?;
-        Ok((page.events.pop().map(|event| event.message), page.version))
+        Ok((page.events.pop(), page.version))
     }
 
     async fn page(&self, key: &str, after: Version, last: bool) -> Result<Page, ClientError> {
@@ -221,17 +208,17 @@ impl Streams {
                 Box::pin(async move { client.max_decoding_message_size(ANSWER_BYTES_MAX).read_stream(request).await })
             });
         let pb::ReadStreamResponse { events, version, more, trimmed } = answered.await.into_result()?;
-        let mut details = Vec::with_capacity(events.len());
+        let mut messages = Vec::with_capacity(events.len());
         for event in events {
-            let event = MessageDetails::from_wire(&self.topic, event)?;
+            let event = received(&self.topic, event)?;
             #[cfg(feature = "envelope")]
             let event = match &self.keys {
-                Some((_, opener)) => opener.open_details(event).await?,
+                Some((_, opener)) => opener.open(&event).await?,
                 None => event,
             };
-            details.push(event);
+            messages.push(event);
         }
-        Ok(Page { events: details, version: version.parse()?, more, trimmed })
+        Ok(Page { events: messages, version: version.parse()?, more, trimmed })
     }
 
     fn partition(&self, key: &str) -> Option<(TopicRef, u32)> {

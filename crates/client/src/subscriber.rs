@@ -214,6 +214,21 @@ pub struct Subscriber {
     topic: String,
 }
 
+/// The result of [`Subscriber::close`]. An application may ignore it, because a failure only leads to redeliveries.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CloseOutcome(Result<(), ClientError>);
+
+impl CloseOutcome {
+    /// Succeeds if all acknowledgements were confirmed, including those of [`Delivery::ack_later`].
+    ///
+    /// # Errors
+    /// If an acknowledgement failed, the timeout ran out, or the subscriber had ended with an error. Messages may then
+    /// be redelivered.
+    pub fn into_result(self) -> Result<(), ClientError> {
+        self.0
+    }
+}
+
 impl Subscriber {
     /// Stops delivering until [`resume`](Self::resume). Prefetched messages go to other subscribers without counting as
     /// an attempt. Messages that the application has taken stay in flight.
@@ -234,17 +249,11 @@ impl Subscriber {
 
     /// Stops fetching, and returns prefetched messages without counting an attempt. Then waits up to `timeout` for the
     /// messages that the application has taken to be settled.
-    pub async fn close(self, timeout: Duration) {
-        // After an error, messages may be redelivered. A caller who wants to know that uses `try_close`.
-        let _ = self.try_close(timeout).await;
+    pub async fn close(mut self, timeout: Duration) -> CloseOutcome {
+        CloseOutcome(self.wait_until_settled(timeout).await)
     }
 
-    /// Like [`close`](Self::close), and reports whether the acknowledgements of [`Delivery::ack_later`] were confirmed.
-    ///
-    /// # Errors
-    /// If an acknowledgement failed, `timeout` ran out, or the subscriber had ended with an error. Messages may then be
-    /// redelivered.
-    pub async fn try_close(mut self, timeout: Duration) -> Result<(), ClientError> {
+    async fn wait_until_settled(&mut self, timeout: Duration) -> Result<(), ClientError> {
         let (done, closed) = oneshot::channel();
         // Send `Close` before closing the channel, or the worker would treat this as a drop.
         let sent = self.control.send(SubscriberCommand::Close(done));

@@ -14,10 +14,10 @@ pub use ownership::Ownership;
 pub use policy::{DeadLetterPolicy, RetryPolicy};
 pub use progress::{Consumer, ConsumerKind, ConsumerState, PartitionProgress};
 pub use redrive::{Redrive, Redriven};
-pub use status::{SkippedTotals, SubscriptionDetails, SubscriptionNumbers, SubscriptionPartitionStatus};
+pub use status::{SkippedTotals, SubscriptionNumbers, SubscriptionPartitionStatus};
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use quorate_proto::v1 as pb;
@@ -27,7 +27,6 @@ use quorate_types::{Executed, Reason};
 use crate::call::{call, found_or_created};
 use crate::client::Client;
 use crate::error::{Cause, ClientError};
-use crate::known_fields::call_with_settings;
 use crate::reader::Start;
 use crate::wire::{duration, request_id, wire_duration};
 
@@ -83,6 +82,7 @@ pub struct SubscriptionUpdate {
 
 /// A subscription as the broker describes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Subscription {
     /// The name, unique in the cluster while the subscription exists.
     pub name: String,
@@ -106,6 +106,20 @@ pub struct Subscription {
     pub etag: String,
     /// The status of each partition. Only [`Subscriptions::get`] fills it.
     pub partition_status: Vec<SubscriptionPartitionStatus>,
+    /// The skipped messages of each partition that answered. Only [`Subscriptions::get`] fills it.
+    pub skipped: BTreeMap<u32, SkippedTotals>,
+    /// The position and consumers of each partition that answered. Only [`Subscriptions::get`] fills it.
+    pub progress: BTreeMap<u32, PartitionProgress>,
+    /// Whether the subscription is paused, and its circuit breaker, push destination and rate limit.
+    pub controls: DeliveryControls,
+    /// When the subscription was created.
+    pub create_time: Option<SystemTime>,
+    /// When its settings were last changed.
+    pub update_time: Option<SystemTime>,
+    /// In the subscription of a saga's step: whether the retry policy sets the pauses between the step's attempts.
+    pub retries_steps: bool,
+    /// The id of the Kafka share group that consumes through the subscription.
+    pub share_group: Option<String>,
 }
 
 impl Subscriptions {
@@ -122,13 +136,11 @@ impl Subscriptions {
     pub async fn create(&self, spec: SubscriptionSpec) -> Result<Subscription, ClientError> {
         let mut request = spec.into_request();
         self.controls.set_in(request.subscription.get_or_insert_default());
-        let response = call_with_settings(self.client.router(), "CreateSubscription", &request, |channel| {
+        let response = call(self.client.router(), "CreateSubscription", |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).create_subscription(request).await })
         });
-        let created = response.await.into_result()?.subscription;
-        self.controls.check_created(created.as_ref())?;
-        present(created)
+        present(response.await.into_result()?.subscription)
     }
 
     /// Returns the subscription of this name, and creates it from `spec` if it is missing. An existing subscription
@@ -159,34 +171,14 @@ impl Subscriptions {
         self.look_up(name.into(), false).await
     }
 
-    /// Like [`Subscriptions::get`], and also returns the controls, times, positions, consumers and skipped messages.
-    ///
-    /// # Errors
-    /// `SUBSCRIPTION_NOT_FOUND`.
-    pub async fn describe(&self, name: impl Into<String>) -> Result<SubscriptionDetails, ClientError> {
-        Ok(required(self.look_up_wire(name.into(), false).await?)?.into())
-    }
-
-    /// Like [`Subscriptions::list`], and also returns the controls and times.
-    ///
-    /// # Errors
-    /// If the cluster can't be reached.
-    pub async fn describe_all(&self) -> Result<Vec<SubscriptionDetails>, ClientError> {
-        Ok(self.wire_pages(String::new()).await?.into_iter().map(Into::into).collect())
-    }
-
     /// Looks up a subscription. With `without_status`, the partitions' leaders aren't queried.
     pub(crate) async fn look_up(&self, name: String, without_status: bool) -> Result<Subscription, ClientError> {
-        present(self.look_up_wire(name, without_status).await?)
-    }
-
-    async fn look_up_wire(&self, name: String, without_status: bool) -> Result<Option<pb::Subscription>, ClientError> {
         let request = pb::GetSubscriptionRequest { name, without_status };
         let response = call(self.client.router(), "GetSubscription", |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).get_subscription(request).await })
         });
-        Ok(response.await.into_result()?.subscription)
+        present(response.await.into_result()?.subscription)
     }
 
     /// Lists all subscriptions, sorted by name.
@@ -218,7 +210,7 @@ impl Subscriptions {
         let mut request = update.into_request(name.into());
         self.controls.set_in(request.subscription.get_or_insert_default());
         request.update_mask.get_or_insert_default().paths.extend(self.controls.paths());
-        let response = call_with_settings(self.client.router(), "UpdateSubscription", &request, |channel| {
+        let response = call(self.client.router(), "UpdateSubscription", |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).update_subscription(request).await })
         });
@@ -361,11 +353,7 @@ impl Subscriptions {
 }
 
 fn present(subscription: Option<pb::Subscription>) -> Result<Subscription, ClientError> {
-    required(subscription).map(Subscription::from)
-}
-
-fn required(subscription: Option<pb::Subscription>) -> Result<pb::Subscription, ClientError> {
-    subscription.ok_or_else(|| {
+    subscription.map(Subscription::from).ok_or_else(|| {
         ClientError::new(Cause::Protocol, "an answer without a subscription").with_executed(Executed::Maybe)
     })
 }
@@ -426,7 +414,16 @@ impl SubscriptionUpdate {
 
 impl From<pb::Subscription> for Subscription {
     fn from(subscription: pb::Subscription) -> Self {
+        let answered = || subscription.partition_status.iter().filter(|status| !status.unavailable);
+        let progress = answered().filter_map(|status| Some((status.partition, PartitionProgress::from_wire(status)?)));
         Self {
+            skipped: answered().map(|status| (status.partition, status.into())).collect(),
+            progress: progress.collect(),
+            controls: (&subscription).into(),
+            create_time: progress::time(subscription.create_time),
+            update_time: progress::time(subscription.update_time),
+            retries_steps: subscription.retries_steps,
+            share_group: Some(subscription.share_group).filter(|group| !group.is_empty()),
             name: subscription.name,
             subscription_id: subscription.subscription_id,
             topic: subscription.topic,

@@ -18,7 +18,6 @@ use tracing::warn;
 use crate::call::{call, found_or_created};
 use crate::client::Client;
 use crate::error::{Cause, ClientError};
-use crate::known_fields::call_with_settings;
 use crate::retry::Deadline;
 use crate::wire::request_id;
 
@@ -34,8 +33,8 @@ pub struct Topics {
     pub(crate) options: TopicOptions,
 }
 
-/// The settings that [`TopicSpec`] and [`TopicUpdate`] have no field for; see [`Topics::with_options`]. Later versions
-/// add fields, so start from the default.
+/// The settings that the `with_` methods of [`Topics`] choose, as one value for [`Topics::with_options`]. Start from
+/// the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TopicOptions {
@@ -106,6 +105,7 @@ pub struct TopicUpdate {
 
 /// A topic as the broker describes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Topic {
     /// The name, unique in the cluster while the topic exists.
     pub name: String,
@@ -125,23 +125,15 @@ pub struct Topic {
     pub etag: String,
     /// The status of each partition. Only [`Topics::get`] fills it.
     pub partition_status: Vec<PartitionStatus>,
-}
-
-/// The result of [`Topics::describe`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TopicDetails {
-    /// The topic, as [`Topics::get`] returns it.
-    pub topic: Topic,
     /// For how long the topic recognises a repeated [deduplication id](crate::Message::deduplication_id).
     pub deduplication_window: Duration,
-    /// When the topic was created; `None` from an older node.
+    /// When the topic was created.
     pub create_time: Option<SystemTime>,
-    /// When its settings were last changed; `None` from an older node.
+    /// When its settings were last changed.
     pub update_time: Option<SystemTime>,
-    /// A time since which the topic's number of partitions hasn't changed; `None` from an older node.
+    /// A time since which the topic's number of partitions hasn't changed.
     pub partitions_time: Option<SystemTime>,
-    /// The settings that Kafka clients have given the topic, except those that [`Topic`] shows.
+    /// The settings that Kafka clients have given the topic, except those that other fields show.
     pub kafka_settings: BTreeMap<String, String>,
     /// By partition, the offset before which Kafka's `DeleteRecords` has removed all messages.
     pub removed_before_offsets: Vec<u64>,
@@ -153,8 +145,7 @@ pub struct TopicDetails {
     pub compaction: Option<Compaction>,
     /// See [`Topics::with_local_retention`].
     pub local_retention: Option<LocalRetention>,
-    /// See [`Topics::with_unhandled`]. `None` if the topic is no queue and has the default, or if the cluster's nodes
-    /// are too old for the setting.
+    /// See [`Topics::with_unhandled`]. `None` if the topic is no queue and has the default.
     pub unhandled: Option<Unhandled>,
     /// How each partition frees messages, by partition number. Partitions that only retention cleans up are left out.
     pub cleanup: BTreeMap<u32, CleanupStatus>,
@@ -165,7 +156,7 @@ pub struct TopicDetails {
 }
 
 /// The subscriptions and routes that were deleted with a topic, as far as the caller may see them. Both lists are empty
-/// after a retry, and from an older node.
+/// after a retry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeletedTopic {
@@ -217,8 +208,7 @@ impl Topics {
     }
 
     /// Makes the following creations choose the hash that places ordering keys. With [`Partitioner::Murmur2`], a key
-    /// has the partition that Kafka's Java producer gives it. Such a topic keeps its number of partitions, and fails
-    /// with `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    /// has the partition that Kafka's Java producer gives it. Such a topic keeps its number of partitions.
     #[must_use]
     pub fn with_partitioner(mut self, partitioner: Partitioner) -> Self {
         self.options.partitioner = partitioner;
@@ -227,7 +217,7 @@ impl Topics {
 
     /// Makes the following creations and updates set the topic's deduplication window: the time for which it
     /// recognises a repeated [deduplication id](crate::Message::deduplication_id). 1 s to 7 days; a new topic's default
-    /// is 10 minutes. Other values fail with `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    /// is 10 minutes.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -254,8 +244,7 @@ impl Topics {
     /// Creates a topic. Retries carry the same request id, so they return the topic of the first attempt.
     ///
     /// # Errors
-    /// `TOPIC_EXISTS`, `INVALID_NAME`, `RESERVED_NAME`, `TOO_MANY_PARTITIONS`, `REPLICATION_FACTOR_TOO_HIGH`, …;
-    /// `NOT_YET_SUPPORTED` if the node or its cluster is too old for a setting.
+    /// `TOPIC_EXISTS`, `INVALID_NAME`, `RESERVED_NAME`, `TOO_MANY_PARTITIONS`, `REPLICATION_FACTOR_TOO_HIGH`, …
     pub async fn create(&self, spec: TopicSpec) -> Result<CreatedTopic, ClientError> {
         self.create_topic(spec.into()).await
     }
@@ -264,7 +253,7 @@ impl Topics {
     /// can't change. It retains messages forever unless `spec` has a retention.
     ///
     /// # Errors
-    /// As [`Topics::create`]; `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    /// As [`Topics::create`].
     pub async fn create_keyed(&self, spec: TopicSpec) -> Result<CreatedTopic, ClientError> {
         self.create_topic(pb::Topic { keyed: true, ..spec.into() }).await
     }
@@ -273,17 +262,14 @@ impl Topics {
         let name = topic.name.clone();
         let partitioner = Some(self.options.partitioner).filter(|it| *it != Partitioner::default());
         let partitioner = partitioner.map(|it| it.to_string()).unwrap_or_default();
-        let topic = pb::Topic { partitioner, ..self.options.applied_to(topic) };
-        let required = pb::CreateTopicRequest { topic: Some(topic.clone()), request_id: request_id() };
-        let topic = Some(pb::Topic { default_limits: self.options.default_limits.clone(), ..topic });
-        let request = pb::CreateTopicRequest { topic, ..required.clone() };
-        let response = call_with_settings(self.client.router(), "CreateTopic", &required, |channel| {
+        let default_limits = self.options.default_limits.clone();
+        let topic = pb::Topic { partitioner, default_limits, ..self.options.applied_to(topic) };
+        let request = pb::CreateTopicRequest { topic: Some(topic), request_id: request_id() };
+        let response = call(self.client.router(), "CreateTopic", |channel| {
             let request = request.clone();
             Box::pin(async move { TopicServiceClient::new(channel).create_topic(request).await })
         });
-        let mut response = response.await.into_result()?;
-        let ignored = response.topic.iter().flat_map(|topic| self.options.missing_in(topic));
-        response.warnings.extend(ignored.map(|it| format!("the node runs an older version, which ignored the {it}")));
+        let response = response.await.into_result()?;
         // Wait for the topic to reach the client's map. A timeout is harmless: a new publisher waits for it too.
         let _ = self.client.find_by(&name, Deadline::after(MAP_UPDATE_TIMEOUT)).await;
         Ok(CreatedTopic { topic: present(response.topic)?, warnings: response.warnings })
@@ -319,11 +305,11 @@ impl Topics {
 
     /// Like [`Topics::get`], and logs a warning if the topic is of another kind than the options ask for.
     async fn get_existing(&self, name: &str) -> Result<Topic, ClientError> {
-        let existing = self.describe(name).await?;
+        let existing = self.get(name).await?;
         for warning in self.kind_warnings(&existing) {
             warn!("{warning}");
         }
-        Ok(existing.topic)
+        Ok(existing)
     }
 
     /// Looks up a topic, with the status of its partitions.
@@ -331,20 +317,12 @@ impl Topics {
     /// # Errors
     /// `TOPIC_NOT_FOUND`.
     pub async fn get(&self, name: impl Into<String>) -> Result<Topic, ClientError> {
-        Ok(self.describe(name).await?.topic)
-    }
-
-    /// Like [`Topics::get`], and also returns the topic's deduplication window, times and Kafka settings.
-    ///
-    /// # Errors
-    /// `TOPIC_NOT_FOUND`.
-    pub async fn describe(&self, name: impl Into<String>) -> Result<TopicDetails, ClientError> {
         let request = pb::GetTopicRequest { name: name.into() };
         let response = call(self.client.router(), "GetTopic", |channel| {
             let request = request.clone();
             Box::pin(async move { TopicServiceClient::new(channel).get_topic(request).await })
         });
-        response.await.into_result()?.topic.map(TopicDetails::from).ok_or_else(missing_topic)
+        present(response.await.into_result()?.topic)
     }
 
     /// Lists all topics, sorted by name, without the status of their partitions.
@@ -352,14 +330,6 @@ impl Topics {
     /// # Errors
     /// If the cluster can't be reached.
     pub async fn list(&self) -> Result<Vec<Topic>, ClientError> {
-        Ok(self.describe_all().await?.into_iter().map(|details| details.topic).collect())
-    }
-
-    /// Like [`Topics::list`], and also returns what [`Topics::describe`] adds.
-    ///
-    /// # Errors
-    /// If the cluster can't be reached.
-    pub async fn describe_all(&self) -> Result<Vec<TopicDetails>, ClientError> {
         let mut topics = Vec::new();
         let mut page_token = String::new();
         loop {
@@ -372,7 +342,7 @@ impl Topics {
                 })
             });
             let response = response.await.into_result()?;
-            topics.extend(response.topics.into_iter().map(TopicDetails::from));
+            topics.extend(response.topics.into_iter().map(Topic::from));
             page_token = response.next_page_token;
             if page_token.is_empty() {
                 return Ok(topics);
@@ -386,27 +356,19 @@ impl Topics {
     /// `TOPIC_NOT_FOUND`; `ETAG_MISMATCH`.
     pub async fn update(&self, name: impl Into<String>, update: TopicUpdate) -> Result<Topic, ClientError> {
         let request = update.into_request(name.into(), &self.options);
-        let response = call_with_settings(self.client.router(), "UpdateTopic", &request, |channel| {
+        let response = call(self.client.router(), "UpdateTopic", |channel| {
             let request = request.clone();
             Box::pin(async move { TopicServiceClient::new(channel).update_topic(request).await })
         });
         present(response.await.into_result()?.topic)
     }
 
-    /// Deletes a topic with all its messages, its subscriptions, and the routes from it.
+    /// Deletes a topic with all its messages. Returns the subscriptions and routes that were deleted with it.
     ///
     /// # Errors
     /// `TOPIC_NOT_FOUND`; `TOPIC_IN_USE` if a subscription of another topic sends its dead letters there, a route
     /// leads there, or an undecided half message names the topic.
-    pub async fn delete(&self, name: impl Into<String>) -> Result<(), ClientError> {
-        self.delete_and_list(name).await.map(drop)
-    }
-
-    /// Like [`Topics::delete`], and returns what was deleted with the topic.
-    ///
-    /// # Errors
-    /// As [`Topics::delete`].
-    pub async fn delete_and_list(&self, name: impl Into<String>) -> Result<DeletedTopic, ClientError> {
+    pub async fn delete(&self, name: impl Into<String>) -> Result<DeletedTopic, ClientError> {
         let request = pb::DeleteTopicRequest { name: name.into(), request_id: request_id() };
         let answered = call(self.client.router(), "DeleteTopic", |channel| {
             let request = request.clone();

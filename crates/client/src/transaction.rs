@@ -200,7 +200,7 @@ impl Transaction {
             subscription,
             ack_ids,
             hold: None,
-            refuse_long_delays: true,
+            ..Default::default()
         })
     }
 

@@ -33,7 +33,7 @@ impl Cluster {
     /// Makes the replicas in one zone lead while they are healthy. `None` spreads the leaders again.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT` if no node is in the zone; `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    /// `INVALID_ARGUMENT` if no node is in the zone.
     pub async fn set_leader_zone(&self, zone: Option<&str>) -> Result<(), ClientError> {
         let leader_zone = Some(zone.unwrap_or_default().to_owned());
         self.update_zones(pb::UpdateZonesRequest { leader_zone, kafka_reads_in_zone: None }).await
@@ -42,7 +42,7 @@ impl Cluster {
     /// Chooses whether a Kafka consumer whose `client.rack` names a zone fetches from a replica there.
     ///
     /// # Errors
-    /// `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    /// If the cluster can't be reached.
     pub async fn set_kafka_reads_in_zone(&self, is_set: bool) -> Result<(), ClientError> {
         self.update_zones(pb::UpdateZonesRequest { leader_zone: None, kafka_reads_in_zone: Some(is_set) }).await
     }

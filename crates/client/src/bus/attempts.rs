@@ -23,7 +23,7 @@ use crate::wire::{duration, wire_duration};
 use crate::{ClientError, Reason};
 
 /// The pause before a request to take an attempt, or to report its outcome, is sent again during an outage.
-pub(super) const OUTAGE_PAUSE: Duration = Duration::from_millis(200);
+const OUTAGE_PAUSE: Duration = Duration::from_millis(200);
 
 /// The pause after an attempt was returned because taking it was too slow. Taking the next attempt at once would add to
 /// the load of a cluster that is already slow.
@@ -188,7 +188,7 @@ fn failed(error: &str) -> Outcome {
 }
 
 /// Calls a handler, and drops its future after `limit`. A panic is an error.
-pub(super) async fn call_handler(
+async fn call_handler(
     handler: &StepHandler,
     input: Value,
     call: SagaCall,

@@ -9,7 +9,6 @@ use tracing::warn;
 
 use super::Bus;
 use super::definition::{Saga, millis};
-use super::handler::Kind;
 use super::saga::SagaState;
 use super::sagas::refusal;
 use super::service::wire_step;
@@ -52,7 +51,7 @@ impl Bus {
         id: &str,
         input: &(impl Serialize + ?Sized),
     ) -> Result<(), ClientError> {
-        self.begin(saga, id, input, false).await.map(drop)
+        self.begin(saga, id, input).await.map(drop)
     }
 
     /// Starts a saga as [`start_saga`](Self::start_saga) does, and waits for its end, however long that takes.
@@ -66,7 +65,7 @@ impl Bus {
         input: &(impl Serialize + ?Sized),
     ) -> Result<SagaState, ClientError> {
         let mut ended = self.0.outcomes.expect(&self.0.client, self.0.sagas.topic().to_owned(), id).await?;
-        let is_new = self.begin(saga, id, input, true).await?;
+        let is_new = self.begin(saga, id, input).await?;
         // A saga that was started earlier may have ended already, so check its state at once.
         let mut timeout = if is_new { LOOK_AFTER } else { Duration::ZERO };
         loop {
@@ -95,22 +94,8 @@ impl Bus {
         self.0.sagas.get(id).await
     }
 
-    /// Makes this bus append the states of sagas itself, as it does in a cluster without `SagaService`. Tests use this
-    /// to mix such workers with workers that call the service. Call it before [`start`](Self::start).
-    #[doc(hidden)]
-    pub fn avoid_saga_service(&self) {
-        self.0.sagas.set_direct();
-    }
-
-    /// Starts a saga. Returns `false` if it was started before. `is_awaited` says whether the caller will wait for the
-    /// saga's end.
-    async fn begin(
-        &self,
-        saga: &Saga,
-        id: &str,
-        input: &(impl Serialize + ?Sized),
-        is_awaited: bool,
-    ) -> Result<bool, ClientError> {
+    /// Starts a saga. Returns `false` if it was started before.
+    async fn begin(&self, saga: &Saga, id: &str, input: &(impl Serialize + ?Sized)) -> Result<bool, ClientError> {
         let unwritable = |error| ClientError::new(Cause::Json, format!("the input can't be written as JSON: {error}"));
         let input = serde_json::to_value(input).map_err(unwritable)?;
         let Saga { name, steps, deadline } = saga.clone();
@@ -132,25 +117,7 @@ impl Bus {
             tracestate,
         };
         let started = self.0.sagas.call("StartSaga", id, |mut it| async move { it.start_saga(request.clone()).await });
-        if let Some(response) = span.end(started.await)? {
-            return Ok(response.created);
-        }
-
-        // The cluster has no `SagaService`, so this client creates the subscriptions and stores the first state.
-        for step in &saga.steps {
-            self.ensure(Kind::Action, &step.action).await?;
-            if let Some(compensation) = &step.compensation {
-                self.ensure(Kind::Compensation, compensation).await?;
-            }
-        }
-        if deadline.is_some() {
-            self.ensure(Kind::Deadline, "").await?;
-            if is_awaited {
-                // Enforce the deadline here too, so that the saga ends even if no worker is running.
-                self.watch_deadlines();
-            }
-        }
-        self.0.sagas.direct.begin(&state, deadline).await
+        Ok(span.end(started.await)?.created)
     }
 }
 

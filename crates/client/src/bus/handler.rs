@@ -104,8 +104,6 @@ pub(super) enum Kind {
     Task,
     Action,
     Compensation,
-    /// The bus's own handler for the deadlines of sagas. It runs only if the cluster has no `SagaService`.
-    Deadline,
 }
 
 #[derive(Clone)]
@@ -128,7 +126,6 @@ impl Kind {
             Self::Task => "task",
             Self::Action => "action",
             Self::Compensation => "compensation",
-            Self::Deadline => "deadline",
         }
     }
 }

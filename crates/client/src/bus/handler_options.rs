@@ -40,7 +40,7 @@ impl HandlerOptions {
 
     /// Sets the pauses between the [`attempts`](Self::attempts). Changing them in an existing subscription also needs
     /// the permission `subscriptions.update`. For an action or a compensation, the policy applies to the attempts of
-    /// its step; older nodes ignore it there.
+    /// its step.
     pub fn retry_policy(self, policy: RetryPolicy) -> Self {
         Self { retry_policy: Some(policy), ..self }
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_types::saga::{self as model, SagaFailure, SagaIntervention, SagaStatus, SagaStep};
+use quorate_types::saga::{SagaFailure, SagaIntervention, SagaStatus, SagaStep};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -97,29 +97,6 @@ impl SagaState {
     #[must_use]
     pub fn is_stuck(&self) -> bool {
         self.status.is_stuck(self.steps.get(self.position), self.failed_attempts)
-    }
-
-    pub(super) fn of(state: model::SagaState) -> Self {
-        Self {
-            id: state.id,
-            name: state.name,
-            steps: state.steps,
-            input: state.input,
-            results: state.results,
-            status: state.status,
-            position: state.position,
-            failure: state.failure,
-            turn: state.turn,
-            claimed: state.claimed,
-            failed_attempts: state.failed_attempts,
-            last_error: state.last_error,
-            failures: state.failures,
-            compensations: state.compensations,
-            began_ms: state.began_ms,
-            deadline_ms: state.deadline_ms,
-            interventions: state.interventions,
-            unknown: state.unknown,
-        }
     }
 }
 

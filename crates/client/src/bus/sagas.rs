@@ -1,14 +1,11 @@
 //! [`Sagas`]: gets and lists the sagas of a bus, and retries or skips their steps.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use quorate_proto::v1 as pb;
 use quorate_types::saga::{SagaError, check_reason, sagas_topic};
 
-use super::direct::Direct;
 use super::saga::SagaState;
 use super::service::{state, time_ms};
 use crate::wire::{since_epoch_ms, timestamp};
@@ -20,9 +17,8 @@ const PAGE_SIZE: u32 = 1_000;
 #[derive(Debug, Clone)]
 pub struct Sagas {
     pub(super) client: Client,
-    pub(super) bus: String,
-    pub(super) direct: Arc<Direct>,
-    is_direct: Arc<AtomicBool>,
+    bus: String,
+    topic: String,
 }
 
 /// Selects sagas for [`Sagas::for_each`]. The default selects all.
@@ -41,14 +37,13 @@ impl Sagas {
     /// The sagas of the bus with this name. Creates nothing.
     #[must_use]
     pub fn of(client: &Client, bus: &str) -> Self {
-        let direct = Arc::new(Direct::new(client, sagas_topic(bus)));
-        Self { client: client.clone(), bus: bus.to_owned(), direct, is_direct: Arc::default() }
+        Self { client: client.clone(), bus: bus.to_owned(), topic: sagas_topic(bus) }
     }
 
     /// The keyed topic that has a stream for each saga.
     #[must_use]
     pub fn topic(&self) -> &str {
-        &self.direct.topic
+        &self.topic
     }
 
     /// The current state of a saga; `None`: none was started with this id, or retention has removed it.
@@ -58,8 +53,7 @@ impl Sagas {
     pub async fn get(&self, id: &str) -> Result<Option<SagaState>, ClientError> {
         let request = &pb::GetSagaRequest { bus: self.bus.clone(), id: id.to_owned(), wait: None };
         match self.call("GetSaga", id, |mut service| async move { service.get_saga(request.clone()).await }).await {
-            Ok(Some(response)) => state(response.saga).map(Some),
-            Ok(None) => Ok(self.direct.current(id).await?.map(|(state, _)| SagaState::of(state))),
+            Ok(response) => state(response.saga).map(Some),
             Err(error) if error.is(Reason::SagaNotFound) && !error.metadata().contains_key("cause") => Ok(None),
             Err(error) => Err(error),
         }
@@ -91,10 +85,9 @@ impl Sagas {
             }
         };
 
-        let since_ms = query.changed_since.map(since_epoch_ms);
         let mut request = pb::ListSagasRequest {
             bus: self.bus.clone(),
-            changed_since: since_ms.map(timestamp),
+            changed_since: query.changed_since.map(since_epoch_ms).map(timestamp),
             unfinished: query.unfinished,
             stuck: query.stuck,
             page_size: PAGE_SIZE,
@@ -105,16 +98,7 @@ impl Sagas {
         loop {
             let asked = &request;
             let page = self.call("ListSagas", "", |mut service| async move { service.list_sagas(asked.clone()).await });
-            let page = match page.await? {
-                Some(page) => page,
-                None if request.page_token.is_empty() => {
-                    warnings = self.direct.for_each(since_ms, &mut note).await?;
-                    break;
-                }
-                None => {
-                    return Err(ClientError::known(Reason::NotYetSupported, "an older node can't continue the list"));
-                }
-            };
+            let page = page.await?;
 
             for saga in page.sagas {
                 let changed_ms = time_ms(saga.change_time);
@@ -150,11 +134,11 @@ impl Sagas {
 
     async fn intervene(&self, id: &str, skips: bool, reason: &str) -> Result<SagaState, ClientError> {
         check_reason(reason).map_err(|error| refusal(&error))?;
-        let seen = self.get(id).await?.ok_or_else(|| missing(id))?;
+        let missing = || ClientError::invalid_setting(format!("saga {id:?} doesn't exist"));
+        let seen = self.get(id).await?.ok_or_else(missing)?;
         loop {
             match self.call_intervene(&seen, skips, reason).await {
-                Ok(Some(saga)) => return state(saga),
-                Ok(None) => return self.direct.intervene(&seen, skips, reason).await.map(SagaState::of),
+                Ok(saga) => return state(saga),
                 // An attempt is still running. The broker waited before it gave this answer, so no pause is needed.
                 Err(error) if error.is(Reason::SagaBusy) => {}
                 Err(error) if error.is(Reason::SagaConflict) || error.is(Reason::SagaNotFound) => {
@@ -170,7 +154,7 @@ impl Sagas {
         seen: &SagaState,
         skips: bool,
         reason: &str,
-    ) -> Result<Option<Option<pb::Saga>>, ClientError> {
+    ) -> Result<Option<pb::Saga>, ClientError> {
         let bus = self.bus.clone();
         let id = seen.id.clone();
         let reason = reason.to_owned();
@@ -180,20 +164,11 @@ impl Sagas {
             let request = &pb::SkipSagaStepRequest { bus, id, reason, step, position };
             let skipped =
                 self.call("SkipSagaStep", &seen.id, |mut it| async move { it.skip_saga_step(request.clone()).await });
-            return Ok(skipped.await?.map(|response| response.saga));
+            return Ok(skipped.await?.saga);
         }
         let request = &pb::RetrySagaRequest { bus, id, reason, step, position };
         let retried = self.call("RetrySaga", &seen.id, |mut it| async move { it.retry_saga(request.clone()).await });
-        Ok(retried.await?.map(|response| response.saga))
-    }
-
-    /// Whether a test has made the bus avoid `SagaService`, although the cluster may have it.
-    pub(super) fn is_direct(&self) -> bool {
-        self.is_direct.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn set_direct(&self) {
-        self.is_direct.store(true, Ordering::Relaxed);
+        Ok(retried.await?.saga)
     }
 }
 
@@ -204,8 +179,4 @@ pub(super) fn refusal(error: &SagaError) -> ClientError {
         SagaError::TooDeep(_) => ClientError::known(Reason::MessageTooLarge, error.to_string()),
         _ => ClientError::invalid_setting(error.to_string()),
     }
-}
-
-pub(super) fn missing(id: &str) -> ClientError {
-    ClientError::invalid_setting(format!("saga {id:?} doesn't exist"))
 }

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
 use super::handler::Kind;
-use super::{Bus, CachedPublisher, EventOptions, SubmitOptions, TaskOptions, check_name, lock};
+use super::{Bus, CachedPublisher, EventOptions, SubmitOptions, check_name, lock};
 use crate::error::{Cause, ClientError};
 use crate::message::Message;
 use crate::outage::wait_out;
@@ -80,23 +80,10 @@ impl Bus {
     /// # Errors
     /// `INVALID_JSON`, or why it can't be published.
     pub async fn submit_task(&self, name: &str, task: &(impl Serialize + ?Sized)) -> Result<(), ClientError> {
-        self.submit_task_with(name, task, TaskOptions::default()).await
+        self.submit(name, task, SubmitOptions::default()).await.map(drop)
     }
 
-    /// Like [`submit_task`](Self::submit_task), with a priority or a delay.
-    ///
-    /// # Errors
-    /// As [`submit_task`](Self::submit_task); `INVALID_ARGUMENT` for a priority above 9.
-    pub async fn submit_task_with(
-        &self,
-        name: &str,
-        task: &(impl Serialize + ?Sized),
-        options: TaskOptions,
-    ) -> Result<(), ClientError> {
-        self.submit(name, task, options.into()).await.map(drop)
-    }
-
-    /// Like [`submit_task`](Self::submit_task), with all options. Returns the message id that the handler gets.
+    /// Like [`submit_task`](Self::submit_task), with options. Returns the message id that the handler gets.
     ///
     /// # Errors
     /// As [`submit_task`](Self::submit_task); an option beyond its limit.

@@ -6,10 +6,9 @@ use std::time::Duration;
 use futures::FutureExt;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::saga_service_client::SagaServiceClient;
-use quorate_types::Reason;
 use quorate_types::saga::{SagaFailure, SagaIntervention, SagaStatus, SagaStep};
 use serde_json::Value;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use super::definition::millis;
 use super::saga::SagaState;
@@ -37,20 +36,14 @@ impl Sagas {
         try_nodes(self.client.router(), what, self.partition(id), Deadline::after(time), attempt).await.into_result()
     }
 
-    /// Like [`Sagas::call_within`], with the client's timeout. Returns `None` if the cluster lacks the call.
+    /// Like [`Sagas::call_within`], with the client's timeout.
     pub(super) async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         what: &'static str,
         id: &str,
         attempt: impl Fn(SagaServiceClient<TimedChannel>) -> F,
-    ) -> Result<Option<T>, ClientError> {
-        if self.is_direct() {
-            return Ok(None);
-        }
-        match self.call_within(what, id, self.client.router().retry().total, attempt).await {
-            Err(error) if is_unsupported(&error) => Ok(None),
-            answer => answer.map(Some),
-        }
+    ) -> Result<T, ClientError> {
+        self.call_within(what, id, self.client.router().retry().total, attempt).await
     }
 
     fn partition(&self, id: &str) -> Option<(TopicRef, u32)> {
@@ -61,12 +54,6 @@ impl Sagas {
             if id.is_empty() { fastrand::u32(..count) } else { topic.id.partition_for_key(id.as_bytes(), count) };
         Some((topic, index))
     }
-}
-
-/// Whether the node is of a release without `SagaService`, or its cluster still has such nodes.
-pub(super) fn is_unsupported(error: &ClientError) -> bool {
-    error.is(Reason::NotYetSupported)
-        || matches!(error.cause(), Cause::Unrecognised { code, .. } if *code == Code::Unimplemented as i32)
 }
 
 pub(super) fn wire_step(step: &SagaStep) -> pb::SagaStep {

@@ -1,54 +1,29 @@
-//! [`TaskOptions`] and [`SubmitOptions`]: how a task is stored and delivered.
+//! [`SubmitOptions`]: how a task is stored and delivered.
 
 use std::time::Duration;
 
 use crate::Message;
 
-/// Options for [`Bus::submit_task_with`](super::Bus::submit_task_with).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct TaskOptions {
-    priority: u8,
-    delay: Duration,
-}
-
-impl TaskOptions {
-    /// Sets the priority, 0 to 9. Waiting tasks with a higher priority are delivered first. Default 0.
-    #[must_use]
-    pub fn priority(self, priority: u8) -> Self {
-        Self { priority, ..self }
-    }
-
-    /// Delivers the task no earlier than after this time. Default: at once.
-    #[must_use]
-    pub fn delay(self, delay: Duration) -> Self {
-        Self { delay, ..self }
-    }
-
-    fn apply(self, message: Message) -> Message {
-        let message = message.priority(self.priority);
-        if self.delay.is_zero() { message } else { message.deliver_after(self.delay) }
-    }
-}
-
 /// Options for [`Bus::submit`](super::Bus::submit).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[must_use]
 pub struct SubmitOptions {
-    task: TaskOptions,
+    priority: u8,
+    delay: Duration,
     deduplication_id: Option<String>,
     key: String,
     expiry: Option<Duration>,
 }
 
 impl SubmitOptions {
-    /// See [`TaskOptions::priority`].
+    /// Sets the priority, 0 to 9. Waiting tasks with a higher priority are delivered first. Default 0.
     pub fn priority(self, priority: u8) -> Self {
-        Self { task: self.task.priority(priority), ..self }
+        Self { priority, ..self }
     }
 
-    /// See [`TaskOptions::delay`].
+    /// Delivers the task no earlier than after this time. Default: at once.
     pub fn delay(self, delay: Duration) -> Self {
-        Self { task: self.task.delay(delay), ..self }
+        Self { delay, ..self }
     }
 
     /// Sets an id of 1 to 128 bytes. The bus stores one task with this id and key within ten minutes, whatever its
@@ -71,13 +46,13 @@ impl SubmitOptions {
     }
 
     pub(super) fn apply(self, message: Message) -> Message {
-        let Self { task, deduplication_id, key, expiry } = self;
-        Message { deduplication_id, expire_after: expiry, ..task.apply(message).ordering_key(key) }
-    }
-}
-
-impl From<TaskOptions> for SubmitOptions {
-    fn from(task: TaskOptions) -> Self {
-        Self { task, ..Self::default() }
+        let Self { priority, delay, deduplication_id, key, expiry } = self;
+        let deliver_after = (!delay.is_zero()).then_some(delay);
+        Message {
+            deduplication_id,
+            deliver_after,
+            expire_after: expiry,
+            ..message.priority(priority).ordering_key(key)
+        }
     }
 }

@@ -26,7 +26,7 @@ impl ScheduleOptions {
         Self(self.0.missed(missed))
     }
 
-    /// See [`TaskOptions::priority`](super::TaskOptions::priority).
+    /// See [`SubmitOptions::priority`](super::SubmitOptions::priority).
     pub fn priority(self, priority: u8) -> Self {
         Self(ScheduleSpec { priority, ..self.0 })
     }

@@ -8,9 +8,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::attempts::{StepHandler, take_attempts};
-use super::direct::steps::{take_deadline, take_step};
 use super::handler::{Handler, Kind, limited};
-use super::service::is_unsupported;
 use super::{Bus, Parts};
 use crate::{ClientError, Delivery, Reason, Replier, Reply, Request};
 
@@ -52,14 +50,17 @@ pub(super) fn answer(parts: &Arc<Parts>, name: &str, handler: &Handler<Request, 
 
 /// Starts calling a handler for events or tasks.
 pub(super) fn handle(bus: &Bus, kind: Kind, name: String, handler: Handler<Delivery, ()>) {
-    take(bus, kind, name, move |_, delivery| {
-        let handler = Arc::clone(&handler);
-        async move { handler(delivery).await }
+    let bus_of_task = bus.clone();
+    bus.0.work.spawn(async move {
+        let bus = bus_of_task;
+        while !bus.0.stopping.is_cancelled() {
+            let Err(error) = take_until_stopped(&bus, kind, &name, &handler).await else { return };
+            recover(&bus, &name, &error).await;
+        }
     });
 }
 
-/// Starts calling a handler for steps of sagas. If the cluster has no `SagaService`, the handler takes the steps
-/// directly from their subscription instead.
+/// Starts calling a handler for steps of sagas.
 pub(super) fn take_steps(bus: &Bus, kind: Kind, name: String, handler: StepHandler) {
     let handler = limited(handler, bus.0.options_of(kind, &name).timeout);
     let step = format!("{}:{name}", if kind == Kind::Action { "do" } else { "undo" });
@@ -67,42 +68,7 @@ pub(super) fn take_steps(bus: &Bus, kind: Kind, name: String, handler: StepHandl
     bus.0.work.spawn(async move {
         let bus = bus_of_task;
         let permits = Arc::new(Semaphore::new(bus.0.concurrency_of(kind, &name) as usize));
-        while !bus.0.sagas.is_direct() {
-            match take_attempts(&bus.0, &step, &handler, &permits).await {
-                Ok(()) => return,
-                Err(error) if is_unsupported(&error) => break,
-                Err(error) => recover(&bus, &name, &error).await,
-            }
-        }
-        bus.watch_deadlines();
-        take_steps_directly(&bus, kind, name, handler);
-    });
-}
-
-fn take_steps_directly(bus: &Bus, kind: Kind, name: String, handler: StepHandler) {
-    take(bus, kind, name, move |parts, delivery| {
-        let handler = Arc::clone(&handler);
-        async move { take_step(&parts, &handler, delivery).await.map_err(|error| error.to_string()) }
-    });
-}
-
-/// Starts enforcing the deadlines of sagas in this client, for a cluster without `SagaService`.
-pub(super) fn take_deadlines(bus: &Bus) {
-    take(bus, Kind::Deadline, String::new(), |parts, delivery| async move {
-        take_deadline(&parts, delivery).await.map_err(|error| error.to_string())
-    });
-}
-
-/// Calls `handler` for each delivery of its subscription until the bus stops.
-fn take<F>(bus: &Bus, kind: Kind, name: String, handler: impl Fn(Arc<Parts>, Delivery) -> F + Send + Sync + 'static)
-where
-    F: Future<Output = Result<(), String>> + Send + 'static,
-{
-    let bus_of_task = bus.clone();
-    bus.0.work.spawn(async move {
-        let bus = bus_of_task;
-        while !bus.0.stopping.is_cancelled() {
-            let Err(error) = take_until_stopped(&bus, kind, &name, &handler).await else { return };
+        while let Err(error) = take_attempts(&bus.0, &step, &handler, &permits).await {
             recover(&bus, &name, &error).await;
         }
     });
@@ -119,23 +85,19 @@ async fn recover(bus: &Bus, name: &str, error: &ClientError) {
     bus.0.stopping.run_until_cancelled(sleep(PAUSE)).await;
 }
 
-async fn take_until_stopped<F>(
+/// Calls `handler` for each delivery of its subscription until the bus stops.
+async fn take_until_stopped(
     bus: &Bus,
     kind: Kind,
     name: &str,
-    handler: &impl Fn(Arc<Parts>, Delivery) -> F,
-) -> Result<(), ClientError>
-where
-    F: Future<Output = Result<(), String>> + Send + 'static,
-{
+    handler: &Handler<Delivery, ()>,
+) -> Result<(), ClientError> {
     let parts = &bus.0;
     let subscription = bus.ensure(kind, name).await?;
     let options = parts.options_of(kind, name);
     let concurrency = parts.concurrency_of(kind, name);
     let mut builder = parts.client.subscriber(subscription).outstanding_messages(PREFETCH * concurrency);
-    // The handler of a saga's step has its own timeout. The subscriber's timeout would also count the time for storing
-    // the claim and the outcome.
-    if let (Kind::Event | Kind::Task, Some(timeout)) = (kind, options.timeout) {
+    if let Some(timeout) = options.timeout {
         builder = builder.handler_timeout(timeout);
     }
     if let Some(timeout) = options.isolation_timeout {
@@ -145,7 +107,7 @@ where
     // a running handler.
     let built = parts.stopping.run_until_cancelled(builder.wait_out_outages().build());
     let Some(mut subscriber) = built.await.transpose()? else { return Ok(()) };
-    let taken = subscriber.run(concurrency as usize, |delivery| handler(Arc::clone(parts), delivery));
+    let taken = subscriber.run(concurrency as usize, |delivery| handler(delivery));
     if let Some(ended) = parts.stopping.run_until_cancelled(taken).await {
         return ended;
     }

@@ -17,7 +17,7 @@ impl KnownClusterId {
         self.learn(u64::from_str_radix(id, 16).ok());
     }
 
-    /// Learns the id in a response's metadata, which is decimal. Older nodes send none.
+    /// Learns the id in a response's metadata, which is decimal. It is absent until the cluster has one.
     pub(crate) fn learn_from_response(&self, metadata: &MetadataMap) {
         self.learn(metadata.get(HEADER).and_then(|id| id.to_str().ok()?.parse().ok()));
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
-use quorate_types::pem;
+use quorate_types::text;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::transport::Channel;
@@ -62,10 +62,9 @@ impl KeySource {
             Self::Text(text) => text.clone(),
             Self::File(path) => {
                 let unreadable =
-                    |error| ClientError::invalid_setting(format!("API key in {}: {error}", path.display()));
-                // An editor may have saved the file with a byte-order mark, or as UTF-16. Keys are ASCII, so
-                // `pem::text` can undo both.
-                pem::text(&std::fs::read(path).map_err(unreadable)?)
+                    |why: String| ClientError::invalid_setting(format!("API key in {}: {why}", path.display()));
+                let bytes = std::fs::read(path).map_err(|error| unreadable(error.to_string()))?;
+                text::decode(&bytes).map_err(|error| unreadable(error.to_string()))?
             }
         };
         Ok(text.trim().to_owned())
@@ -82,7 +81,7 @@ impl KeySource {
                 "{place} must be one word, such as `quorate access key create` writes it"
             ))
         };
-        if key.is_empty() || key.contains(char::is_whitespace) {
+        if key.is_empty() || !key.chars().all(|character| character.is_ascii_graphic()) {
             return Err(invalid());
         }
         let mut header = HeaderValue::try_from(format!("Bearer {key}")).map_err(|_| invalid())?;

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_types::pem;
+use quorate_types::period::rfc3339_seconds;
 use tokio::io::BufReader;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::WantsClientCert;
@@ -280,7 +281,7 @@ fn explain(error: io::Error, host: &str) -> io::Error {
 
 /// Explains why a node's certificate was refused, and what the user can do about it.
 fn explain_certificate_fault(fault: &CertificateError, host: &str) -> String {
-    let date = |time: &UnixTime| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
+    let date = |time: &UnixTime| rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
 
     match fault {
         // A bad signature means that the certificate comes from an authority that has the name of a trusted one, but

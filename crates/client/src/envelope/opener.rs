@@ -8,9 +8,8 @@ use super::fault;
 use super::format::{MAGIC, Parsed};
 use super::keyring::Keyring;
 use super::subscriber::Unopened;
-use crate::details::{Envelope, MessageDetails};
 use crate::error::{ClientError, EnvelopeFault};
-use crate::message::ReceivedMessage;
+use crate::message::{Envelope, ReceivedMessage};
 use crate::subscriber::Delivery;
 
 /// A keyring, and the policy of what to accept. Cheap to clone. With the feature `envelope`.
@@ -90,23 +89,14 @@ impl Opener {
         self
     }
 
-    /// Returns the message with its original data.
+    /// Returns the message with its original data, and with its [`envelope`](ReceivedMessage::envelope).
     ///
     /// # Errors
     /// An error with the cause [`Cause::Envelope`](crate::Cause::Envelope). Its metadata has `message_id`, `partition`
     /// and `offset`.
     pub async fn open(&self, message: &ReceivedMessage) -> Result<ReceivedMessage, ClientError> {
-        let (data, _) = self.content_of(message).await?;
-        Ok(ReceivedMessage { data, ..message.clone() })
-    }
-
-    /// Like [`open`](Self::open), and sets [`MessageDetails::envelope`].
-    ///
-    /// # Errors
-    /// As [`open`](Self::open).
-    pub async fn open_details(&self, mut details: MessageDetails) -> Result<MessageDetails, ClientError> {
-        (details.message.data, details.envelope) = self.content_of(&details.message).await?;
-        Ok(details)
+        let (data, envelope) = self.content_of(message).await?;
+        Ok(ReceivedMessage { data, envelope, ..message.clone() })
     }
 
     /// Opens the message of a delivery, and sets [`Delivery::envelope`].
@@ -116,7 +106,7 @@ impl Opener {
     pub async fn open_delivery(&self, mut delivery: Delivery) -> Result<Delivery, Unopened> {
         match self.content_of(&delivery.message).await {
             Ok(content) => {
-                (delivery.message.data, delivery.envelope) = content;
+                (delivery.message.data, delivery.message.envelope) = content;
                 Ok(delivery)
             }
             Err(error) => Err(Unopened::new(error, delivery)),

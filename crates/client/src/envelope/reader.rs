@@ -9,9 +9,9 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 
 use super::opener::Opener;
-use crate::details::MessageDetails;
 use crate::error::ClientError;
-use crate::reader::{DetailsReader, ReaderBuilder};
+use crate::message::ReceivedMessage;
+use crate::reader::{Reader, ReaderBuilder};
 
 /// Builds an [`OpeningReader`]; from [`ReaderBuilder::keyring`].
 #[derive(Debug, Clone)]
@@ -24,7 +24,7 @@ pub struct OpeningReaderBuilder(ReaderBuilder, Opener);
 /// stream continues after it. Every other error ends the stream.
 #[must_use = "streams do nothing unless polled"]
 pub struct OpeningReader {
-    reader: DetailsReader,
+    reader: Reader,
     opener: Opener,
     opening: Option<Opening>,
     positions: BTreeMap<u32, u64>,
@@ -34,7 +34,7 @@ pub struct OpeningReader {
 struct Opening {
     partition: u32,
     offset: u64,
-    opened: BoxFuture<'static, Result<MessageDetails, ClientError>>,
+    opened: BoxFuture<'static, Result<ReceivedMessage, ClientError>>,
 }
 
 impl ReaderBuilder {
@@ -51,27 +51,21 @@ impl OpeningReaderBuilder {
     /// # Errors
     /// As [`ReaderBuilder::build`].
     pub async fn build(self) -> Result<OpeningReader, ClientError> {
-        let reader = self.0.build().await?.with_details();
+        let reader = self.0.build().await?;
         Ok(OpeningReader { reader, opener: self.1, opening: None, positions: BTreeMap::new() })
     }
 }
 
 impl OpeningReader {
-    /// As [`Reader::positions`](crate::Reader::positions). A message that was reported as an error counts as read.
-    #[must_use]
-    pub fn positions(&self) -> &BTreeMap<u32, u64> {
-        &self.positions
-    }
-
-    /// See [`Reader::resume_positions`](crate::Reader::resume_positions).
+    /// See [`Reader::resume_positions`]. A message that was reported as an error counts as read.
     #[must_use]
     pub fn resume_positions(&self) -> BTreeMap<u32, u64> {
-        self.reader.0.starts_and(&self.positions)
+        self.reader.starts_and(&self.positions)
     }
 }
 
 impl Stream for OpeningReader {
-    type Item = Result<MessageDetails, ClientError>;
+    type Item = Result<ReceivedMessage, ClientError>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
@@ -82,14 +76,14 @@ impl Stream for OpeningReader {
                 this.opening = None;
                 return Poll::Ready(Some(opened));
             }
-            let details = match ready!(this.reader.poll_next_unpin(context)) {
-                Some(Ok(details)) => details,
+            let message = match ready!(this.reader.poll_next_unpin(context)) {
+                Some(Ok(message)) => message,
                 end => return Poll::Ready(end),
             };
-            let partition = details.partition;
-            let offset = details.offset;
+            let partition = message.partition;
+            let offset = message.offset;
             let opener = this.opener.clone();
-            let opened = async move { opener.open_details(details).await }.boxed();
+            let opened = async move { opener.open(&message).await }.boxed();
             this.opening = Some(Opening { partition, offset, opened });
         }
     }

@@ -10,7 +10,7 @@ use futures::{FutureExt as _, Stream, StreamExt as _};
 
 use super::opener::Opener;
 use crate::error::ClientError;
-use crate::subscriber::{Delivery, Settled, Subscriber, SubscriberBuilder, SubscriberControl};
+use crate::subscriber::{CloseOutcome, Delivery, Settled, Subscriber, SubscriberBuilder, SubscriberControl};
 
 /// Builds an [`OpeningSubscriber`]; from [`SubscriberBuilder::keyring`].
 #[derive(Debug, Clone)]
@@ -118,18 +118,9 @@ impl OpeningSubscriber {
     }
 
     /// See [`Subscriber::close`].
-    pub async fn close(self, timeout: Duration) {
+    pub async fn close(self, timeout: Duration) -> CloseOutcome {
         drop(self.opening);
-        self.subscriber.close(timeout).await;
-    }
-
-    /// See [`Subscriber::try_close`].
-    ///
-    /// # Errors
-    /// As [`Subscriber::try_close`].
-    pub async fn try_close(self, timeout: Duration) -> Result<(), ClientError> {
-        drop(self.opening);
-        self.subscriber.try_close(timeout).await
+        self.subscriber.close(timeout).await
     }
 }
 

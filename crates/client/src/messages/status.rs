@@ -5,14 +5,14 @@ use std::time::{Duration, SystemTime};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::message_service_client::MessageServiceClient;
 pub use quorate_proto::v1::{MessageState, UnknownReason};
-use quorate_types::{Executed, Reason};
+use quorate_types::Executed;
 use tokio::time::{sleep, timeout_at};
 
 use super::waits::POLL_PAUSE;
 use super::{MessageQuery, Messages, PAGE_SIZE_MAX, present};
 use crate::call::{call, call_lasting};
-use crate::details::MessageDetails;
-use crate::error::ClientError;
+use crate::error::{Cause, ClientError};
+use crate::message::ReceivedMessage;
 use crate::retry::Deadline;
 use crate::wire::wire_duration;
 
@@ -31,7 +31,7 @@ pub struct MessageStatus {
     pub next_time: Option<SystemTime>,
     /// The error text of the last failed attempt, while it is running, retrying or dead. Empty: none is known.
     pub last_error: String,
-    /// Why the state is unknown. `None` if the state is known, or the node runs 0.4.0, which gives no reason.
+    /// Why the state is unknown. `None` if the state is known.
     pub unknown_reason: Option<UnknownReason>,
 }
 
@@ -139,7 +139,7 @@ impl Messages {
                 };
                 Box::pin(async move { MessageServiceClient::new(channel).get_message_status(request).await })
             });
-        let response = answered.await.into_result().map_err(ClientError::unknown_rpc_as_unsupported)?;
+        let response = answered.await.into_result()?;
         Ok(MessageStatus::of(response.status.unwrap_or_default()))
     }
 
@@ -153,7 +153,7 @@ impl Messages {
     }
 
     /// Like [`Messages::cancel`], and also cancels a running message. It gets no further attempt. Its handler may still
-    /// finish, and can check [`Delivery::lease_lost`](crate::Delivery::lease_lost). An older node refuses to cancel it.
+    /// finish, and can check [`Delivery::lease_lost`](crate::Delivery::lease_lost).
     ///
     /// # Errors
     /// As [`Messages::status`].
@@ -176,7 +176,7 @@ impl Messages {
             let request = request.clone();
             Box::pin(async move { MessageServiceClient::new(channel).cancel_message(request).await })
         });
-        let response = answered.await.into_result().map_err(ClientError::unknown_rpc_as_unsupported)?;
+        let response = answered.await.into_result()?;
         Ok(Cancellation {
             cancelled: response.cancelled,
             status: MessageStatus::of(response.status.unwrap_or_default()),
@@ -194,7 +194,7 @@ impl Messages {
         states: &[MessageState],
         query: &MessageQuery,
         limit: usize,
-    ) -> Result<Vec<(MessageDetails, MessageStatus)>, ClientError> {
+    ) -> Result<Vec<(ReceivedMessage, MessageStatus)>, ClientError> {
         self.collect_by_state(subscription, states, query.to_wire(None), limit).await
     }
 
@@ -209,7 +209,7 @@ impl Messages {
         states: &[MessageState],
         query: &MessageQuery,
         limit: usize,
-    ) -> Result<Vec<(MessageDetails, MessageStatus)>, ClientError> {
+    ) -> Result<Vec<(ReceivedMessage, MessageStatus)>, ClientError> {
         let mut request = query.to_newest_first(limit);
         if !states.is_empty() {
             // The node reads a page of messages first, and selects by state afterwards. Pages of only `limit` messages
@@ -225,15 +225,14 @@ impl Messages {
         states: &[MessageState],
         mut request: pb::ListMessagesRequest,
         limit: usize,
-    ) -> Result<Vec<(MessageDetails, MessageStatus)>, ClientError> {
+    ) -> Result<Vec<(ReceivedMessage, MessageStatus)>, ClientError> {
         request.subscription = subscription.to_owned();
         request.states = states.iter().map(|state| i32::from(*state)).collect();
         let mut found = Vec::new();
         loop {
             let page = self.send_list(request.clone()).await?;
             if page.statuses.len() != page.messages.len() {
-                let text = "the node can't tell the states of messages; upgrade it";
-                return Err(ClientError::known(Reason::NotYetSupported, text));
+                return Err(ClientError::new(Cause::Protocol, "the node listed a message without its status"));
             }
             for (message, status) in page.messages.into_iter().zip(page.statuses) {
                 found.push((present(message)?, MessageStatus::of(status)));

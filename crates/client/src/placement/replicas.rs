@@ -1,45 +1,16 @@
-//! Compares replicas, finishes upgrades, and reports further details of the status, such as slow disks and replicas
-//! that differ.
+//! Compares replicas, deletes their diverged copies, and finishes upgrades.
 
-use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use futures::stream::{self, Stream, TryStreamExt as _};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::cluster_service_client::ClusterServiceClient;
 use quorate_types::NodeId;
-use quorate_types::forecast::Forecast;
 
-use super::{ClusterStatus, nodes, topic};
+use super::{nodes, topic};
 use crate::call::call;
 use crate::cluster::Cluster;
 use crate::error::ClientError;
-use crate::wire::system_time;
-
-/// A cluster's status with further details; from [`Cluster::report`]. Partitions are keyed by topic and number, and the
-/// metadata group has no topic.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ClusterReport {
-    /// The status, as [`Cluster::status`] returns it.
-    pub status: ClusterStatus,
-    /// The nodes that don't lead, because their disk hangs or is far slower than those of most nodes.
-    pub slow_disks: Vec<NodeId>,
-    /// For each partition whose replicas differ, the nodes whose replica differs from the others.
-    pub differing: BTreeMap<(Option<String>, u32), Vec<NodeId>>,
-    /// For each partition with a move whose new replica is far behind, the percentage that was copied.
-    pub percent_copied: BTreeMap<(Option<String>, u32), u32>,
-    /// The old data of differing replicas that the nodes have kept. Nodes that don't answer are left out.
-    pub diverged_copies: Vec<DivergedCopy>,
-    /// The forecast of when each node's disk will be full, for the nodes that have a forecast.
-    pub disk_full_in: BTreeMap<NodeId, Forecast>,
-    /// By node, why clients would refuse its certificate, or why its new certificate isn't in use.
-    pub certificate_problems: BTreeMap<NodeId, String>,
-    /// The feature level that the cluster uses. `None`: the node that answered is older than 0.4.0.
-    pub feature_level: Option<u32>,
-    /// Whether the cluster stays at that level until [`Cluster::finish_upgrade`] is called.
-    pub upgrade_held: bool,
-}
 
 /// The old data of a replica that differed from the others.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,36 +44,6 @@ pub struct VerifiedPartition {
 }
 
 impl Cluster {
-    /// Like [`Cluster::status`], with slow disks, differing replicas and the progress of moves.
-    ///
-    /// # Errors
-    /// If the cluster can't be reached.
-    pub async fn report(&self) -> Result<ClusterReport, ClientError> {
-        let status = self.get_status().await?;
-        let mut report = ClusterReport::default();
-        for node in &status.nodes {
-            let node_id = NodeId::new(node.node_id);
-            report.slow_disks.extend(node.disk_is_slow.then_some(node_id));
-            report.disk_full_in.extend(node.disk_full_in.map(|it| (node_id, crate::diagnosis::forecast(it))));
-            if !node.certificate_problem.is_empty() {
-                report.certificate_problems.insert(node_id, node.certificate_problem.clone());
-            }
-            let copy =
-                |it: &pb::DivergedCopy| DivergedCopy { node_id, name: it.name.clone(), time: system_time(it.time_ms) };
-            report.diverged_copies.extend(node.diverged_copies.iter().map(copy));
-        }
-        for condition in &status.conditions {
-            let key = || (topic(condition.topic.clone()), condition.partition);
-            report.percent_copied.extend(condition.r#move.and_then(|it| Some((key(), it.percent_copied?))));
-            if !condition.differing_node_ids.is_empty() {
-                report.differing.insert(key(), nodes(condition.differing_node_ids.clone()));
-            }
-        }
-        let feature_level = Some(status.feature_level).filter(|it| *it > 0);
-        let upgrade_held = status.upgrade_held;
-        Ok(ClusterReport { status: status.into(), feature_level, upgrade_held, ..report })
-    }
-
     /// Finishes an upgrade that the nodes hold back: raises the cluster's feature level, and returns the new level. No
     /// node can go back to an older version afterwards. Changes nothing if the upgrade is already finished.
     ///
@@ -114,7 +55,7 @@ impl Cluster {
                 async move { ClusterServiceClient::new(channel).finish_upgrade(pb::FinishUpgradeRequest {}).await },
             )
         });
-        Ok(answered.await.into_result().map_err(ClientError::unknown_rpc_as_unsupported)?.feature_level)
+        Ok(answered.await.into_result()?.feature_level)
     }
 
     /// Compares the replicas of a topic's partitions, or of all partitions and the metadata. That reads all their

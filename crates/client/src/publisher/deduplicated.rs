@@ -154,8 +154,7 @@ fn appended(result: pb::PublishResult) -> Result<Outcome, ClientError> {
         }
         Some(Error(error)) => Err(ClientError::from_publish_error(error)),
         _ => {
-            let text =
-                "the node runs an older version, which stores messages without looking at their deduplication id";
+            let text = "the node's answer doesn't say whether the message is a duplicate";
             Ok(Outcome::Unknown(ClientError::new(Cause::Protocol, text).with_executed(Executed::Maybe)))
         }
     }

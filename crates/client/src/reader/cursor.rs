@@ -140,12 +140,12 @@ impl Cursor {
         true
     }
 
-    /// Records the offset at which the last records begin, according to the broker. `start` is `None` if the node is
-    /// too old to report it. If `start` is later than the offset that the cursor has counted back to, it is ignored:
-    /// the broker has then also counted records that were published after the cursor fetched the end offset.
-    pub(crate) fn located(&mut self, start: Option<u64>) {
+    /// Records the offset at which the last records begin, according to the broker. If `start` is later than the offset
+    /// that the cursor has counted back to, it is ignored: the broker has then also counted records that were published
+    /// after the cursor fetched the end offset.
+    pub(crate) fn located(&mut self, start: u64) {
         if self.phase == Phase::Locating {
-            self.next = self.next.map(|counted| start.map_or(counted, |start| start.min(counted)));
+            self.next = self.next.map(|counted| start.min(counted));
             self.phase = Phase::Reading;
         }
     }

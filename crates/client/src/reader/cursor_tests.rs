@@ -104,7 +104,7 @@ fn latest_starts_at_the_end_offset_of_the_first_response() {
 fn reading_the_last_n_records_starts_no_earlier_than_the_log_start() {
     let mut cursor = Cursor::new(Start::Last(3), true);
     cursor.ended(10);
-    cursor.located(None);
+    cursor.located(8);
     assert_eq!(position(&cursor), Position::Offset(7));
     // The log starts at 8.
     assert!(cursor.out_of_range());
@@ -118,7 +118,7 @@ fn reading_the_last_n_records_starts_no_earlier_than_the_log_start() {
 fn reading_the_last_n_records_skips_earlier_records_of_the_same_batch() {
     let mut cursor = Cursor::new(Start::Last(2), true);
     cursor.ended(10);
-    cursor.located(Some(8));
+    cursor.located(8);
     assert_eq!(accept(&mut cursor, 0..10), Ok(vec![8, 9]));
 }
 
@@ -128,7 +128,7 @@ fn reading_the_last_n_records_counts_neither_deleted_records_nor_those_published
         let mut cursor = Cursor::new(Start::Last(2), true);
         cursor.ended(100);
         assert_eq!((cursor.phase(), position(&cursor)), (Phase::Locating, Position::Last(2)));
-        cursor.located(Some(start));
+        cursor.located(start);
         cursor
     };
     let mut cursor = located(1);

@@ -17,12 +17,12 @@ use tracing::debug;
 use super::Chunk;
 use super::cursor::{Cursor, Phase, Start};
 use super::stream::{ReadStream, StreamEvent};
-use crate::details::MessageDetails;
 use crate::error::{Cause, ClientError};
 use crate::message::ReceivedMessage;
 use crate::routing::{
     Assignment, FAILURES_UNTIL_REFRESH, PartitionState, Route, Router, RoutingMode, StreamId, TopicRef, named_partition,
 };
+use crate::subscriber::received;
 
 /// The capacity of the channel from the streams to the worker. When it is full, HTTP/2's flow control holds back
 /// further batches.
@@ -185,10 +185,7 @@ impl Worker {
             // Ignore events from a stream that was closed.
             StreamEvent::Content(id, _) | StreamEvent::Ended(id, _) if !self.assignment.is_open(id) => Ok(()),
 
-            StreamEvent::Content(id, content) if self.is_locating(id) => {
-                self.take_starts(id, &content);
-                Ok(())
-            }
+            StreamEvent::Content(id, content) if self.is_locating(id) => self.take_starts(id, &content),
             // Start offsets are requested only in the phase `Locating`, which the previous arm handles.
             StreamEvent::Content(_, Content::Started(_)) => Ok(()),
 
@@ -227,15 +224,17 @@ impl Worker {
         self.assignment.stream(id).is_some_and(|stream| stream.phase == Phase::Locating)
     }
 
-    /// Takes the start offsets from a stream's first response, and closes the stream. An older node sends none.
-    fn take_starts(&mut self, id: StreamId, first: &Content) {
-        let starts = if let Content::Started(started) = first { Some(&started.next_offsets) } else { None };
+    /// Takes the start offsets from a stream's first response, and closes the stream.
+    fn take_starts(&mut self, id: StreamId, first: &Content) -> Result<(), ClientError> {
+        let missing = || ClientError::new(Cause::Protocol, "the node didn't report where the last messages begin");
+        let Content::Started(started) = first else { return Err(missing()) };
         for partition in self.assignment.partitions_of(id) {
             if let Some(cursor) = self.cursors.get_mut(&partition) {
-                cursor.located(starts.and_then(|starts| starts.get(&partition)).copied());
+                cursor.located(*started.next_offsets.get(&partition).ok_or_else(missing)?);
             }
         }
         self.assignment.leave(id);
+        Ok(())
     }
 
     fn take_deleted(&mut self, id: StreamId, deleted: &pb::read_response::Deleted) -> Result<(), ClientError> {
@@ -272,11 +271,8 @@ impl Worker {
             Err(error) => return self.read_again(id, partition, error),
         };
         state.record_success();
-        let messages = records.into_iter().map(|(offset, mut record)| {
-            let publisher_id = record.publisher.take();
-            MessageDetails::new(ReceivedMessage::new(&topic.name, topic.id, partition, offset, record), publisher_id)
-        });
-        let messages = messages.collect();
+        let message = |(offset, record)| ReceivedMessage::new(&topic.name, topic.id, partition, offset, record);
+        let messages = records.into_iter().map(message).collect();
         self.emit_chunk(messages, bytes).await
     }
 
@@ -288,7 +284,7 @@ impl Worker {
             return Ok(());
         };
         let topic = &self.settings.topic;
-        let messages = found.messages.into_iter().map(|message| MessageDetails::from_wire(&topic.name, message));
+        let messages = found.messages.into_iter().map(|message| received(&topic.name, message));
         let mut messages = match messages.collect::<Result<Vec<_>, _>>() {
             Ok(messages) => messages,
             Err(error) => return self.read_again(id, partition, error),
@@ -311,7 +307,7 @@ impl Worker {
     }
 
     /// Passes messages to the application, once the prefetch budget has `bytes` available.
-    async fn emit_chunk(&mut self, messages: Vec<MessageDetails>, bytes: usize) -> Result<(), ClientError> {
+    async fn emit_chunk(&mut self, messages: Vec<ReceivedMessage>, bytes: usize) -> Result<(), ClientError> {
         if messages.is_empty() {
             return Ok(());
         }

@@ -222,7 +222,8 @@ impl ClusterView {
 pub(crate) struct ClusterIdentity(OnceLock<String>);
 
 impl ClusterIdentity {
-    /// Like [`ClusterView::merged`], but also fails if the response has another cluster id. Older nodes send no id.
+    /// Like [`ClusterView::merged`], but also fails if the response has another cluster id. A new cluster has no id
+    /// until its bootstrap.
     pub(crate) fn merge(
         &self,
         view: &ClusterView,

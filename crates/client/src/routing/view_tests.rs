@@ -114,7 +114,7 @@ fn a_cluster_with_the_same_name_and_another_id_is_refused() {
     let known = identity.merge(&view(5, 7, 1, 10), with_id("a", 4), |_| true).unwrap();
     assert_eq!(known.version, 5, "an older map names the id as well");
     let known = identity.merge(&known, map(6, 7, 1, 10), |_| true).unwrap();
-    assert_eq!(known.version, 6, "older nodes name no id");
+    assert_eq!(known.version, 6, "a node that doesn't know the id yet names none");
     assert_eq!(identity.merge(&known, with_id("b", 9), |_| true).unwrap_err().reason(), "CLUSTER_MISMATCH");
     assert_eq!(identity.merge(&known, with_id("a", 9), |_| true).unwrap().version, 9);
 }

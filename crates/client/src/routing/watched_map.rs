@@ -93,7 +93,7 @@ mod tests {
             let view = watched.view.borrow();
             (view.version, view.topics.keys().cloned().collect::<Vec<_>>().join(" "))
         };
-        assert_eq!(merged(7, &["a"], &["a", "c"]), (7, "a".to_owned()), "an older node sends all topics");
+        assert_eq!(merged(7, &["a"], &["a", "c"]), (7, "a".to_owned()), "a topic that wasn't asked for is ignored");
         assert_eq!(merged(5, &["a", "b"], &["b"]), (7, "a b".to_owned()), "a lagging node is the first to show b");
         assert_eq!(merged(8, &["a"], &["a"]), (8, "a b".to_owned()), "a stream that was opened before b was used");
         assert_eq!(merged(9, &["a", "b"], &["a"]), (9, "a".to_owned()));

@@ -56,19 +56,17 @@ impl Acks {
         self.count
     }
 
-    /// Adds an ack. `as_range` says whether the node understands ranges, so that consecutive ids can be combined into
-    /// one.
-    pub(super) fn push(&mut self, id: &DeliveryId, as_range: bool) {
+    /// Adds an ack. Consecutive ids are combined into one range.
+    pub(super) fn push(&mut self, id: &DeliveryId) {
         match self.ranges.last_mut().filter(|_| self.next.as_ref() == Some(id)) {
             Some(range) => range.following += 1,
             None => self.ranges.push(pb::AckRange { ack_id: id.to_string(), following: 0 }),
         }
-        self.next = id.next_in_range().filter(|_| as_range);
+        self.next = id.next_in_range();
         self.count += 1;
     }
 
-    /// Takes all acks as one request. If no range has more than one id, it is a plain `Ack`, which older nodes
-    /// understand too.
+    /// Takes all acks as one request. If no range has more than one id, it is a plain `Ack`.
     pub(super) fn take(&mut self) -> Option<pb::subscribe_request::Request> {
         use pb::subscribe_request::Request;
 
@@ -92,9 +90,9 @@ mod tests {
     /// Consecutive ack ids. Released SDKs derive one from another, so these texts must stay valid.
     const IDS: [&str; 3] = ["04106105fr001p1ppw", "04106105fw001p9pdg", "04106105g00g006t6vb0"];
 
-    fn request(ids: &[&str], as_ranges: bool) -> Option<Request> {
+    fn request(ids: &[&str]) -> Option<Request> {
         let mut acks = Acks::default();
-        ids.iter().for_each(|id| acks.push(&DeliveryId::of((*id).to_owned()), as_ranges));
+        ids.iter().for_each(|id| acks.push(&DeliveryId::of((*id).to_owned())));
         let request = acks.take();
         assert_eq!((acks.len(), acks.take()), (0, None));
         request
@@ -106,11 +104,12 @@ mod tests {
         let ranges = [(b, 1), ("unknown form", 0), (a, 2), (a, 0)];
         let ranges = ranges.map(|(id, following)| pb::AckRange { ack_id: id.to_owned(), following }).to_vec();
         let expected = Request::AckRanges(pb::AckRanges { ranges });
-        assert_eq!(request(&[b, c, "unknown form", a, b, c, a], true), Some(expected));
+        assert_eq!(request(&[b, c, "unknown form", a, b, c, a]), Some(expected));
     }
 
     #[test]
-    fn a_node_that_has_sent_no_ranges_gets_plain_acks() {
-        assert_eq!(request(&IDS, false), Some(Request::Ack(pb::Ack { ack_ids: IDS.map(String::from).to_vec() })));
+    fn acks_that_form_no_range_are_sent_as_a_plain_list() {
+        let [a, _, c] = IDS;
+        assert_eq!(request(&[a, c]), Some(Request::Ack(pb::Ack { ack_ids: vec![a.to_owned(), c.to_owned()] })));
     }
 }

@@ -81,5 +81,7 @@ pub(crate) fn received(topic: &Arc<str>, wire: pb::ReceivedMessage) -> Result<Re
         deliver_at_ms: message.deliver_at.map(time_ms).transpose()?,
         expire_at_ms: message.expire_at.map(time_ms).transpose()?,
         data: message.data,
+        publisher_id: (!wire.publisher_id.is_empty()).then(|| wire.publisher_id.into()),
+        envelope: None,
     })
 }

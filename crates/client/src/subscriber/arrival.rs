@@ -6,13 +6,12 @@ use quorate_proto::v1 as pb;
 use quorate_types::{MessageId, Offset};
 
 use super::ack_ids::DeliveryId;
-use crate::details::MessageDetails;
+use super::answers::received;
 use crate::error::{Cause, ClientError};
 use crate::message::ReceivedMessage;
 
 pub(super) struct Arrival {
     pub(super) message: ReceivedMessage,
-    pub(super) publisher_id: Option<Arc<str>>,
     pub(super) ack_id: DeliveryId,
     pub(super) attempt: u32,
     pub(super) last_error: String,
@@ -30,13 +29,14 @@ impl Arrival {
         let first = range.first.unwrap_or_default();
         let order = first.key_order();
         let message = first.message.ok_or_else(|| malformed("a delivery without a message"))?;
-        let MessageDetails { message, publisher_id: publisher, .. } = MessageDetails::from_wire(topic, message)?;
+        let message = received(topic, message)?;
+        let publisher_id = message.publisher_id.clone();
         let ReceivedMessage { message_id, partition, mut offset, priority, deliver_at_ms, expire_at_ms, .. } = message;
         let ack_id = DeliveryId::of(first.ack_id);
         let mut next_id = ack_id.next_in_range();
         let attempt = first.delivery_attempt;
         let last_error = first.last_error;
-        each(Self { message, publisher_id: publisher.clone(), ack_id, attempt, last_error, order });
+        each(Self { message, ack_id, attempt, last_error, order });
 
         // Each following delivery is a first attempt, and has the next offset and the next ack id.
         for next in range.following {
@@ -55,10 +55,11 @@ impl Arrival {
                 deliver_at_ms,
                 expire_at_ms,
                 data: next.data,
+                publisher_id: publisher_id.clone(),
+                envelope: None,
             };
-            let publisher_id = publisher.clone();
             let order = pb::KeyOrder::Unspecified;
-            each(Self { message, publisher_id, ack_id, attempt: 1, last_error: String::new(), order });
+            each(Self { message, ack_id, attempt: 1, last_error: String::new(), order });
         }
 
         Ok(())

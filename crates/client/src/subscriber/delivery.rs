@@ -13,9 +13,8 @@ use super::batch::Batch;
 use super::in_flight::{Answer, DeliveryNumber, DeliveryRef, SubscriberCommand};
 use super::prefetch::SubscriberControl;
 use super::running::HandlerRun;
-use crate::details::Envelope;
 use crate::error::ClientError;
-use crate::message::ReceivedMessage;
+use crate::message::{Envelope, ReceivedMessage};
 
 /// An in-flight message. Unless it is acknowledged, it is redelivered to this subscriber or another. Dropping it nacks
 /// it.
@@ -28,8 +27,6 @@ pub struct Delivery {
     pub attempt: u32,
     /// The error text of this message's last nack; empty if there is none.
     pub last_error: String,
-    pub(super) publisher_id: Option<Arc<str>>,
-    pub(crate) envelope: Option<Box<Envelope>>,
     pub(super) number: DeliveryNumber,
     /// The ordering key's batch, in an ordered subscription.
     pub(super) batch: Option<Arc<Batch>>,
@@ -61,13 +58,13 @@ impl Delivery {
     /// The authenticated caller that published the message, such as `key:billing`. `None` in an open cluster.
     #[must_use]
     pub fn publisher_id(&self) -> Option<&str> {
-        self.publisher_id.as_deref()
+        self.message.publisher_id.as_deref()
     }
 
     /// The verified envelope, if a keyring has opened the message.
     #[must_use]
     pub fn envelope(&self) -> Option<&Envelope> {
-        self.envelope.as_deref()
+        self.message.envelope.as_deref()
     }
 
     /// Whether this client knows that the lease has ended: the message was

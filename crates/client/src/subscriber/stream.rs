@@ -48,8 +48,6 @@ pub(super) struct SubscribeStream {
     pub(super) window: Window,
     /// Acks that wait for the next flush.
     acks: Acks,
-    /// Whether the node has delivered ranges, and so understands acks for ranges.
-    pub(super) has_ranges: bool,
     _ends_task: DropGuard,
 }
 
@@ -75,16 +73,7 @@ impl SubscribeStream {
         let stream_open = Arc::new(AtomicBool::new(true));
         let waiting = VecDeque::new();
         let _ends_task = stop.drop_guard();
-        let stream = Self {
-            requests,
-            stream_open,
-            waiting,
-            taken: 0,
-            window,
-            acks: Acks::default(),
-            has_ranges: false,
-            _ends_task,
-        };
+        let stream = Self { requests, stream_open, waiting, taken: 0, window, acks: Acks::default(), _ends_task };
         stream.send(Request::Open(open));
         stream
     }
@@ -126,7 +115,7 @@ impl SubscribeStream {
         if self.acks.len() == ACK_IDS_MAX {
             self.send_acks();
         }
-        self.acks.push(id, self.has_ranges);
+        self.acks.push(id);
     }
 
     pub(super) fn send_acks(&mut self) {

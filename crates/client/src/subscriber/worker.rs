@@ -31,7 +31,7 @@ use super::in_flight::{DeliveryNumber, InFlightDelivery, SubscriberCommand};
 use super::prefetch::SubscriberControl;
 use super::running::Running;
 use super::stream::{StreamEvent, SubscribeStream};
-use crate::error::ClientError;
+use crate::error::{Cause, ClientError};
 use crate::outage::{OUTAGE_AFTER, OutageLog};
 use crate::routing::{Assignment, Router, StreamId, TopicRef};
 
@@ -233,9 +233,6 @@ impl Worker {
     fn take(&mut self, event: StreamEvent) -> Result<(), ClientError> {
         match event {
             StreamEvent::Response(id, Response::DeliveryRanges(pb::DeliveryRanges { ranges })) => {
-                if let Some(stream) = self.assignment.stream_mut(id) {
-                    stream.has_ranges = true;
-                }
                 self.receive(id, ranges)
             }
             StreamEvent::Response(_, Response::SettlementRanges(pb::SettlementRanges { ranges })) => {
@@ -244,15 +241,8 @@ impl Worker {
                     .for_each(|range| self.settled_range(range.first.unwrap_or_default(), range.following));
                 Ok(())
             }
-
-            // An older node sends no ranges.
-            StreamEvent::Response(id, Response::Deliveries(pb::Deliveries { deliveries })) => {
-                let single = |first| pb::DeliveryRange { first: Some(first), following: Vec::new() };
-                self.receive(id, deliveries.into_iter().map(single))
-            }
-            StreamEvent::Response(_, Response::Settlements(pb::Settlements { settlements })) => {
-                settlements.into_iter().for_each(|settlement| self.settled_range(settlement, 0));
-                Ok(())
+            StreamEvent::Response(_, Response::Deliveries(_) | Response::Settlements(_)) => {
+                Err(ClientError::new(Cause::Protocol, "the node sent single deliveries where ranges were asked for"))
             }
 
             StreamEvent::Response(id, Response::Ended(ended)) => {
@@ -271,11 +261,7 @@ impl Worker {
     }
 
     /// Passes deliveries to the application, or returns them to the broker if the subscriber is paused.
-    fn receive(
-        &mut self,
-        stream: StreamId,
-        ranges: impl IntoIterator<Item = pb::DeliveryRange>,
-    ) -> Result<(), ClientError> {
+    fn receive(&mut self, stream: StreamId, ranges: Vec<pb::DeliveryRange>) -> Result<(), ClientError> {
         let topic = Arc::clone(&self.settings.topic.name);
         let now = Instant::now();
         let mut unwanted = Vec::new();
@@ -293,7 +279,7 @@ impl Worker {
     /// Records a delivery as in flight, and passes it to the application or to the handler that already has its
     /// message.
     fn deliver(&mut self, stream: StreamId, arrival: Arrival, now: Instant) {
-        let Arrival { message, publisher_id, ack_id, attempt, last_error, order } = arrival;
+        let Arrival { message, ack_id, attempt, last_error, order } = arrival;
         if !self.assignment.is_open(stream) {
             return;
         }
@@ -324,19 +310,8 @@ impl Worker {
         self.by_ack_id.insert(ack_id, number);
 
         let control = Some(self.control.clone());
-        let delivery = Delivery {
-            message,
-            attempt,
-            last_error,
-            publisher_id,
-            envelope: None,
-            number,
-            batch,
-            stream_open,
-            control,
-            generation,
-            run: None,
-        };
+        let delivery =
+            Delivery { message, attempt, last_error, number, batch, stream_open, control, generation, run: None };
         self.note_sign_of_crash(&delivery);
 
         // A running handler can adopt only the first message of an ordering key's batch. A later message must be

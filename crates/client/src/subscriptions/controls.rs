@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscription_service_client::SubscriptionServiceClient;
-use quorate_types::{Executed, Reason};
 
 use super::{Subscription, Subscriptions, present};
 use crate::call::call;
@@ -128,7 +127,7 @@ impl Subscriptions {
     /// flight. Failures cost no attempt meanwhile.
     ///
     /// # Errors
-    /// `SUBSCRIPTION_NOT_FOUND`; `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    /// `SUBSCRIPTION_NOT_FOUND`.
     pub async fn pause(&self, name: impl Into<String>) -> Result<Subscription, ClientError> {
         let request = pb::PauseSubscriptionRequest { name: name.into(), request_id: request_id() };
         let response = call(self.client.router(), "PauseSubscription", |channel| {
@@ -169,23 +168,6 @@ impl ControlsChange {
             ("max_deliveries_per_second", self.max_deliveries_per_second.is_some()),
         ];
         masked.into_iter().filter(|(_, given)| *given).map(|(path, _)| path.to_owned())
-    }
-
-    /// Fails if an older node has created the subscription without its controls.
-    pub(super) fn check_created(&self, created: Option<&pb::Subscription>) -> Result<(), ClientError> {
-        let lacks_limit = created.is_some_and(|created| created.max_deliveries_per_second == 0);
-        if lacks_limit && self.max_deliveries_per_second.flatten().is_some() {
-            let message = "a node of an older version created the subscription, without max_deliveries_per_second";
-            return Err(ClientError::known(Reason::NotYetSupported, message).with_executed(Executed::Maybe));
-        }
-        // A node that is too old for pauses, circuit breakers and push is recognised by its missing `create_time`.
-        let sets_any =
-            self.starts_paused || self.circuit_breaker.flatten().is_some() || matches!(self.push, Some(Some(_)));
-        if !sets_any || created.is_none_or(|created| created.create_time.is_some()) {
-            return Ok(());
-        }
-        let message = "a node of an older version created the subscription, without pause, circuit breaker or push";
-        Err(ClientError::known(Reason::NotYetSupported, message.to_owned()).with_executed(Executed::Maybe))
     }
 }
 

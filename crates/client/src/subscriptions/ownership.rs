@@ -7,7 +7,6 @@ use quorate_types::Executed;
 use super::Subscriptions;
 use crate::call::call;
 use crate::error::{Cause, ClientError};
-use crate::known_fields::call_with_settings;
 use crate::wire::request_id;
 
 /// The owners of a subscription or route. In a closed cluster, the subscription or route stops when an owner loses a
@@ -57,7 +56,7 @@ impl Subscriptions {
         let subscription = Some(pb::Subscription { name: name.into(), ..pb::Subscription::default() });
         let request =
             pb::UpdateSubscriptionRequest { subscription, update_mask: None, request_id: request_id(), adopt: true };
-        let response = call_with_settings(self.client.router(), "UpdateSubscription", &request, |channel| {
+        let response = call(self.client.router(), "UpdateSubscription", |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).update_subscription(request).await })
         });

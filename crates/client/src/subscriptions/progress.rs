@@ -67,7 +67,7 @@ impl Eq for Consumer {}
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConsumerState {
-    /// The leader is too old to report a state, or this client is too old to know the reported one.
+    /// A state that this client is too old to know.
     Unknown,
     /// It gets as many messages as it asks for.
     Healthy,
@@ -81,7 +81,7 @@ pub enum ConsumerState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConsumerKind {
-    /// The node is too old to report a kind, or this client is too old to know the reported one.
+    /// A kind of consumer that this client is too old to know.
     Unknown,
     /// A subscriber's stream.
     Stream,
@@ -94,7 +94,7 @@ pub enum ConsumerKind {
 }
 
 impl PartitionProgress {
-    /// Converts a partition's status. Returns `None` if the leader didn't answer, or is too old to report a position.
+    /// Converts a partition's status. Returns `None` if the leader didn't answer.
     pub(super) fn from_wire(status: &pb::SubscriptionPartitionStatus) -> Option<Self> {
         Some(Self {
             position_offset: status.position_offset?,

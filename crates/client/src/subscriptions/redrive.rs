@@ -81,7 +81,7 @@ impl Redrive {
     ///
     /// # Errors
     /// `SUBSCRIPTION_NOT_FOUND`, `MESSAGE_NOT_FOUND`, `INVALID_FILTER`; `INVALID_ARGUMENT` without a dead-letter
-    /// policy; `NOT_YET_SUPPORTED` until all nodes are upgraded. The step can be repeated.
+    /// policy. The step can be repeated.
     pub async fn step(&mut self, max_messages: u32) -> Result<Redriven, ClientError> {
         if self.totals.is_finished {
             return Ok(self.totals);

@@ -1,13 +1,12 @@
 //! A subscription's backlog and delivery counters.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use quorate_proto::v1 as pb;
 use quorate_types::forecast::{Accuracy, BacklogForecast};
 
-use super::progress::time;
-use super::{DeliveryControls, PartitionProgress, Subscription};
+use super::Subscription;
 use crate::wire::duration;
 
 /// The status of one partition of a subscription, as reported by its leader.
@@ -52,28 +51,6 @@ pub struct SubscriptionNumbers {
     pub depths_partial: bool,
 }
 
-/// The result of [`Subscriptions::describe`](super::Subscriptions::describe).
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct SubscriptionDetails {
-    /// The subscription, as [`Subscriptions::get`](super::Subscriptions::get) returns it.
-    pub subscription: Subscription,
-    /// The skipped messages of each partition that answered.
-    pub skipped: BTreeMap<u32, SkippedTotals>,
-    /// The position and consumers of each partition that answered.
-    pub progress: BTreeMap<u32, PartitionProgress>,
-    /// Whether the subscription is paused, and its circuit breaker, push destination and rate limit.
-    pub controls: DeliveryControls,
-    /// When the subscription was created; `None` from an older node.
-    pub create_time: Option<SystemTime>,
-    /// When its settings were last changed; `None` from an older node.
-    pub update_time: Option<SystemTime>,
-    /// In the subscription of a saga's step: whether the retry policy sets the pauses between the step's attempts.
-    pub retries_steps: bool,
-    /// The id of the Kafka share group that consumes through the subscription.
-    pub share_group: Option<String>,
-}
-
 /// The numbers of messages that a subscription has settled without an acknowledgement or a dead letter.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -88,11 +65,18 @@ pub struct SkippedTotals {
     pub cancelled: u64,
 }
 
-impl SubscriptionDetails {
+impl Subscription {
+    /// Combines the statistics of all partitions that answered. [`Subscription::partition_status`] shows which didn't.
+    #[must_use]
+    pub fn numbers(&self) -> SubscriptionNumbers {
+        let all = self.partition_status.iter().filter_map(|status| status.numbers.as_ref());
+        all.fold(SubscriptionNumbers::default(), SubscriptionNumbers::with)
+    }
+
     /// The accuracy of the backlog and its age, over all partitions.
     #[must_use]
     pub fn accuracy(&self) -> Accuracy {
-        let may_be_more = self.subscription.partition_status.iter().any(|it| it.numbers.is_none());
+        let may_be_more = self.partition_status.iter().any(|it| it.numbers.is_none());
         self.progress.values().map(|it| it.accuracy).fold(Accuracy { may_be_more, may_be_less: false }, Accuracy::with)
     }
 
@@ -100,7 +84,7 @@ impl SubscriptionDetails {
     /// messages.
     #[must_use]
     pub fn forecast(&self) -> BacklogForecast {
-        let all = self.subscription.partition_status.iter().map(|it| self.progress.get(&it.partition));
+        let all = self.partition_status.iter().map(|it| self.progress.get(&it.partition));
         all.map(|it| it.map(|it| it.forecast).unwrap_or_default()).reduce(BacklogForecast::with).unwrap_or_default()
     }
 
@@ -116,22 +100,6 @@ impl SubscriptionDetails {
     }
 }
 
-impl From<pb::Subscription> for SubscriptionDetails {
-    fn from(wire: pb::Subscription) -> Self {
-        let known = || wire.partition_status.iter().filter(|status| !status.unavailable);
-        Self {
-            skipped: known().map(|status| (status.partition, status.into())).collect(),
-            progress: known().filter_map(|it| Some((it.partition, PartitionProgress::from_wire(it)?))).collect(),
-            controls: (&wire).into(),
-            create_time: time(wire.create_time),
-            update_time: time(wire.update_time),
-            retries_steps: wire.retries_steps,
-            share_group: Some(wire.share_group.clone()).filter(|group| !group.is_empty()),
-            subscription: wire.into(),
-        }
-    }
-}
-
 impl From<&pb::SubscriptionPartitionStatus> for SkippedTotals {
     fn from(status: &pb::SubscriptionPartitionStatus) -> Self {
         Self {
@@ -140,15 +108,6 @@ impl From<&pb::SubscriptionPartitionStatus> for SkippedTotals {
             expired: status.expired_total,
             cancelled: status.cancelled_total,
         }
-    }
-}
-
-impl Subscription {
-    /// Combines the statistics of all partitions that answered. [`Subscription::partition_status`] shows which didn't.
-    #[must_use]
-    pub fn numbers(&self) -> SubscriptionNumbers {
-        let all = self.partition_status.iter().filter_map(|status| status.numbers.as_ref());
-        all.fold(SubscriptionNumbers::default(), SubscriptionNumbers::with)
     }
 }
 

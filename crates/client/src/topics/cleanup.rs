@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::topic_service_client::TopicServiceClient;
 
-use super::{TopicDetails, Topics};
+use super::{Topic, Topics};
 use crate::call::call;
 use crate::error::ClientError;
 use crate::wire::wire_duration;
@@ -123,7 +123,7 @@ impl Unhandled {
 impl Topics {
     /// Makes the following creations and updates choose whether the topic is a queue. A queue never removes a message
     /// that a subscription needs. It has no limit on age, and at its limit on bytes or messages it refuses publishers
-    /// with `QUEUE_FULL`. Fails with `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    /// with `QUEUE_FULL`.
     ///
     /// ```no_run
     /// # use quorate_client::{Client, ClientError, TopicSpec};
@@ -147,7 +147,6 @@ impl Topics {
     }
 
     /// Makes the following creations and updates choose what a queue does with the jobs that no subscription takes.
-    /// Fails with `NOT_YET_SUPPORTED` until all nodes are upgraded.
     #[must_use]
     pub fn with_unhandled(mut self, unhandled: Unhandled) -> Self {
         self.options.unhandled = Some(unhandled);
@@ -155,7 +154,7 @@ impl Topics {
     }
 
     /// Makes the following creations and updates set or end compaction, which keeps only the last message of each
-    /// ordering key. Offsets never change. Fails with `NOT_YET_SUPPORTED` until all nodes are upgraded.
+    /// ordering key. Offsets never change.
     #[must_use]
     pub fn with_compaction(mut self, compaction: Option<Compaction>) -> Self {
         self.options.compaction = Some(compaction);
@@ -165,7 +164,7 @@ impl Topics {
     /// Describes how an existing topic differs from the kind that [`Topics::with_queue`] and
     /// [`Topics::with_compaction`] have asked for. [`Topics::create_if_missing`] logs these warnings.
     #[must_use]
-    pub fn kind_warnings(&self, existing: &TopicDetails) -> Vec<String> {
+    pub fn kind_warnings(&self, existing: &Topic) -> Vec<String> {
         let queue = match self.options.queue {
             Some(true) if !existing.queue => Some("isn't a queue, so retention can delete unfinished jobs"),
             Some(false) if existing.queue => Some("is a queue"),
@@ -179,7 +178,7 @@ impl Topics {
             _ => None,
         };
 
-        let name = &existing.topic.name;
+        let name = &existing.name;
         let differences = queue.into_iter().chain(compaction);
         differences.map(|difference| format!("topic {name} exists already, and {difference}")).collect()
     }
@@ -188,7 +187,7 @@ impl Topics {
     /// Returns at once; [`CleanupStatus::requested`] is false again when a partition is done.
     ///
     /// # Errors
-    /// `TOPIC_NOT_FOUND`; `INVALID_ARGUMENT` if the topic has no compaction; `NOT_YET_SUPPORTED`.
+    /// `TOPIC_NOT_FOUND`; `INVALID_ARGUMENT` if the topic has no compaction.
     pub async fn compact(&self, name: impl Into<String>) -> Result<(), ClientError> {
         let request = pb::CompactTopicRequest { name: name.into() };
         let answered = call(self.client.router(), "CompactTopic", |channel| {

@@ -3,39 +3,40 @@
 use std::time::{Duration, SystemTime};
 
 use quorate_proto::v1 as pb;
-use quorate_types::TopicId;
-use quorate_types::limits::DEDUPLICATION_MS;
 
-use super::{PartitionStatus, Retention, Topic, TopicDetails, TopicOptions, TopicSpec, TopicUpdate, Unhandled};
-use crate::wire::{request_id, wire_duration};
+use super::{PartitionStatus, Retention, Topic, TopicOptions, TopicSpec, TopicUpdate, Unhandled};
+use crate::wire::{duration, request_id, wire_duration};
 
-impl From<pb::Topic> for TopicDetails {
+impl From<pb::Topic> for Topic {
     fn from(mut topic: pb::Topic) -> Self {
-        // Older nodes report no window, and always use the default.
-        let window = topic.deduplication_window.and_then(|window| Duration::try_from(window).ok());
-        let deduplication_window = window.unwrap_or(Duration::from_millis(DEDUPLICATION_MS));
         let times = [topic.create_time, topic.update_time, topic.partitions_time];
         let [create_time, update_time, partitions_time] = times.map(|time| SystemTime::try_from(time?).ok());
-        let kafka_settings = std::mem::take(&mut topic.kafka_settings);
-        let removed_before_offsets = topic.partition_status.iter().map(|it| it.removed_before_offset).collect();
-        let cleanup =
-            topic.partition_status.iter_mut().filter_map(|it| Some((it.partition, it.cleanup.take()?.into())));
+        let partitions = topic.partition_status.iter_mut();
+        let cleanup = partitions.filter_map(|status| Some((status.partition, status.cleanup.take()?.into())));
         Self {
             cleanup: cleanup.collect(),
-            ineffective_kafka_settings: std::mem::take(&mut topic.ineffective_kafka_settings),
-            schema: topic.schema.take().map(Into::into),
-            queue: topic.queue,
-            unhandled: Unhandled::named(&topic.unhandled),
-            acknowledged_retention: topic.acknowledged_retention.and_then(|age| Duration::try_from(age).ok()),
-            compaction: topic.compaction.map(Into::into),
-            local_retention: topic.local_retention.map(Into::into),
-            topic: topic.into(),
-            deduplication_window,
+            removed_before_offsets: topic.partition_status.iter().map(|status| status.removed_before_offset).collect(),
+            partition_status: topic.partition_status.into_iter().map(PartitionStatus::from).collect(),
+            name: topic.name,
+            topic_id: topic.topic_id,
+            partitions: topic.partitions.unwrap_or_default(),
+            replication_factor: topic.replication_factor.unwrap_or_default(),
+            retention: topic.retention.map(Retention::from).unwrap_or_default(),
+            max_message_bytes: topic.max_message_bytes,
+            labels: topic.labels,
+            etag: topic.etag,
+            deduplication_window: topic.deduplication_window.map(duration).unwrap_or_default(),
             create_time,
             update_time,
             partitions_time,
-            kafka_settings,
-            removed_before_offsets,
+            kafka_settings: topic.kafka_settings,
+            queue: topic.queue,
+            acknowledged_retention: topic.acknowledged_retention.map(duration),
+            compaction: topic.compaction.map(Into::into),
+            local_retention: topic.local_retention.map(Into::into),
+            unhandled: Unhandled::named(&topic.unhandled),
+            ineffective_kafka_settings: topic.ineffective_kafka_settings,
+            schema: topic.schema.map(Into::into),
         }
     }
 }
@@ -67,29 +68,6 @@ impl TopicOptions {
             set_kafka_settings: self.kafka_settings.clone(),
             ..topic
         }
-    }
-
-    /// The names of the options that an older node has left out of a topic that it created.
-    pub(super) fn missing_in(&self, topic: &pb::Topic) -> impl Iterator<Item = &'static str> + use<> {
-        let missing = [
-            ("deduplication window", self.deduplication_window.is_some() && topic.deduplication_window.is_none()),
-            ("partitioner", TopicId::new(topic.topic_id).partitioner() != self.partitioner),
-            ("queue option: retention deletes unacknowledged messages", self.queue == Some(true) && !topic.queue),
-            (
-                "retention of acknowledged messages",
-                self.acknowledged_retention.flatten().is_some() && topic.acknowledged_retention.is_none(),
-            ),
-            ("setting for unhandled jobs", self.unhandled == Some(Unhandled::Keep) && topic.unhandled.is_empty()),
-            ("compaction", self.compaction.flatten().is_some() && topic.compaction.is_none()),
-            ("local retention", self.local_retention.flatten().is_some() && topic.local_retention.is_none()),
-            (
-                "Kafka settings",
-                self.kafka_settings
-                    .iter()
-                    .any(|(name, value)| !value.is_empty() && !topic.kafka_settings.contains_key(name)),
-            ),
-        ];
-        missing.into_iter().filter_map(|(name, is_missing)| is_missing.then_some(name))
     }
 }
 
@@ -150,22 +128,6 @@ impl From<pb::Retention> for Retention {
         // The broker never sends a negative age.
         let age = retention.age.and_then(|age| Duration::try_from(age).ok());
         Self { age, bytes: retention.bytes, messages: retention.messages }
-    }
-}
-
-impl From<pb::Topic> for Topic {
-    fn from(topic: pb::Topic) -> Self {
-        Self {
-            name: topic.name,
-            topic_id: topic.topic_id,
-            partitions: topic.partitions.unwrap_or_default(),
-            replication_factor: topic.replication_factor.unwrap_or_default(),
-            retention: topic.retention.map(Retention::from).unwrap_or_default(),
-            max_message_bytes: topic.max_message_bytes,
-            labels: topic.labels,
-            etag: topic.etag,
-            partition_status: topic.partition_status.into_iter().map(PartitionStatus::from).collect(),
-        }
     }
 }
 

@@ -7,7 +7,6 @@
 mod deliveries;
 mod identity;
 mod nodes;
-mod reflection;
 mod requests;
 mod subscriptions;
 mod topics;

@@ -36,7 +36,7 @@ async fn calls_and_streams_avoid_a_node_that_belongs_to_another_cluster() {
         cluster.set_foreign(&[1]);
         cluster.take_calls();
         match kind {
-            "call" => client.topics().delete(TOPIC).await.unwrap(),
+            "call" => _ = client.topics().delete(TOPIC).await.unwrap(),
             "request" => _ = client.request("echo", "a").await.unwrap(),
             _ => _ = publisher.publish(Message::new("a")).await.unwrap(),
         }

@@ -9,7 +9,6 @@ mod fake_cluster;
 mod hung_keys;
 mod identity;
 mod keys;
-mod older_nodes;
 mod publishing;
 mod reading;
 mod requests;

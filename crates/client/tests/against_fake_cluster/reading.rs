@@ -120,7 +120,7 @@ async fn stop_at_end_keeps_the_initial_end_offset_across_a_leader_change() {
     take(&mut reader, 180, &mut read).await;
     assert!(reader.next().await.is_none());
     assert_eq!(read[&0], cluster.contents(0)[..200]);
-    assert_eq!(reader.positions(), &BTreeMap::from([(0, 200)]));
+    assert_eq!(reader.resume_positions(), BTreeMap::from([(0, 200)]));
 }
 
 #[tokio::test(start_paused = true)]

@@ -125,7 +125,7 @@ async fn a_closed_or_dropped_subscriber_ends_its_stream_gracefully() {
         subscriber.next().await.unwrap().unwrap().ack().await.unwrap();
         subscriber
     };
-    served().await.try_close(Duration::from_secs(5)).await.unwrap();
+    served().await.close(Duration::from_secs(5)).await.into_result().unwrap();
     assert_eq!(cluster.graceful_closes(), 1, "a program may exit once its subscriber is closed");
     drop(served().await);
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -137,11 +137,12 @@ async fn a_rate_limit_and_the_skipping_of_unhealthy_destinations_reach_the_broke
     let client = FakeCluster::start(1, 1).client(&[1]);
     let limited = client.subscriptions().with_max_deliveries_per_second(Some(50));
     limited.create(SubscriptionSpec::named("billing", TOPIC)).await.unwrap();
-    assert_eq!(limited.describe("billing").await.unwrap().controls.max_deliveries_per_second, Some(50));
+    assert_eq!(limited.get("billing").await.unwrap().controls.max_deliveries_per_second, Some(50));
     let masked = limited.update("billing", SubscriptionUpdate::default()).await.unwrap().labels;
     assert!(masked.contains_key("max_deliveries_per_second"));
 
     let skip = Some(SkipUnhealthy::new(Some(Duration::from_secs(60))));
-    client.routes().with_skip_unhealthy(skip).create(Route::new("failover", TOPIC, ["a", "b"]), None).await.unwrap();
-    assert_eq!(client.routes().describe("failover").await.unwrap().skip_unhealthy, skip);
+    let route = Route { skip_unhealthy: skip, ..Route::new("failover", TOPIC, ["a", "b"]) };
+    client.routes().create(route, None).await.unwrap();
+    assert_eq!(client.routes().get("failover").await.unwrap().skip_unhealthy, skip);
 }

@@ -26,7 +26,7 @@ async fn commit_all(ids: &[&str]) -> Vec<Result<bool, Executed>> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_the_batch_rpc_gets_each_commit_in_its_own_call() {
+async fn a_node_that_refuses_a_batch_gets_each_commit_in_its_own_call() {
     assert_eq!(commit_all(&["a", "no-batches", "refused-alone"]).await, [Ok(false), Ok(false), Err(Executed::No)]);
 }
 

@@ -46,7 +46,7 @@ async fn work(builder: SubscriberBuilder, concurrency: usize) -> String {
     };
     let mut subscriber = builder.build().await.unwrap();
     timeout(100 * SECOND, subscriber.run(concurrency, handler)).await.unwrap_err();
-    subscriber.try_close(SECOND).await.unwrap();
+    subscriber.close(SECOND).await.into_result().unwrap();
     events.lock().unwrap().join(" ")
 }
 

@@ -75,6 +75,16 @@ fn done(ack_ids: Vec<String>, action: pb::Action) -> Vec<pb::Settlement> {
     ack_ids.into_iter().map(|ack_id| pb::Settlement { ack_id, outcome, action }).collect()
 }
 
+fn settled(settlements: Vec<pb::Settlement>) -> Answer {
+    let range = |first| pb::SettlementRange { first: Some(first), following: 0 };
+    Answer::SettlementRanges(pb::SettlementRanges { ranges: settlements.into_iter().map(range).collect() })
+}
+
+fn delivered(deliveries: Vec<pb::Delivery>) -> Answer {
+    let range = |first| pb::DeliveryRange { first: Some(first), following: Vec::new() };
+    Answer::DeliveryRanges(pb::DeliveryRanges { ranges: deliveries.into_iter().map(range).collect() })
+}
+
 impl Node {
     async fn deliver(
         self,
@@ -90,7 +100,7 @@ impl Node {
             for (partition, next) in &mut positions {
                 let deliveries = self.unacknowledged(*partition, *next);
                 *next = self.cluster.state().partitions[*partition as usize].end;
-                if !deliveries.is_empty() && answer(Answer::Deliveries(pb::Deliveries { deliveries })).is_err() {
+                if !deliveries.is_empty() && answer(delivered(deliveries)).is_err() {
                     return;
                 }
             }
@@ -104,16 +114,13 @@ impl Node {
                             positions.extend(open.partitions.into_iter().map(|it| (it, 0)));
                         }
                         Some(ClientRequest::Ack(ack)) => {
-                            let settlements = self.settle(ack.ack_ids);
-                            let _ = answer(Answer::Settlements(pb::Settlements { settlements }));
+                            let _ = answer(settled(self.settle(ack.ack_ids)));
                         }
                         Some(ClientRequest::Nack(nack)) => {
-                            let settlements = done(nack.ack_ids, pb::Action::Nack);
-                            let _ = answer(Answer::Settlements(pb::Settlements { settlements }));
+                            let _ = answer(settled(done(nack.ack_ids, pb::Action::Nack)));
                         }
                         Some(ClientRequest::Extend(extend)) => {
-                            let settlements = done(extend.ack_ids, pb::Action::Extend);
-                            let _ = answer(Answer::Settlements(pb::Settlements { settlements }));
+                            let _ = answer(settled(done(extend.ack_ids, pb::Action::Extend)));
                         }
                         _ => {}
                     }

@@ -53,7 +53,6 @@ pub(super) fn serve(id: u64, cluster: FakeCluster, incoming: mpsc::UnboundedRece
         .add_service(SubscriptionServiceServer::new(node.clone()))
         .add_service(TransactionServiceServer::new(node.clone()))
         .add_service(TopicServiceServer::new(node))
-        .add_service(super::reflection::service())
         .serve_with_incoming(incoming);
     tokio::spawn(server);
 }
@@ -177,7 +176,7 @@ impl Node {
         direct: bool,
         answers: mpsc::Sender<Result<pb::ReadResponse, Status>>,
     ) {
-        use pb::read_response::{Content, EndOfPartition};
+        use pb::read_response::{Content, EndOfPartition, Started};
         let mut changes = self.cluster.0.changes.subscribe();
         let send = async |content| answers.send(Ok(pb::ReadResponse { content: Some(content) })).await.is_ok();
         let local = request.consistency() == pb::Consistency::Local;
@@ -189,6 +188,9 @@ impl Node {
             let log_end = self.cluster.state().partitions[asked.partition as usize].end;
             next.insert(asked.partition, first_offset(asked.start, log_end));
             end.insert(asked.partition, log_end);
+        }
+        if request.report_start && !send(Content::Started(Started { next_offsets: next.clone() })).await {
+            return;
         }
 
         loop {
@@ -276,6 +278,7 @@ fn first_offset(position: Option<pb::Position>, log_end: u64) -> u64 {
     match position.and_then(|position| position.position) {
         Some(Position::Offset(offset)) => offset,
         Some(Position::Latest(_)) => log_end,
+        Some(Position::Last(records)) => log_end.saturating_sub(records),
         _ => 0,
     }
 }
@@ -295,7 +298,7 @@ impl ClusterService for Node {
         self.check_map_access()?;
         let node = self.clone();
         let maps = WatchStream::new(self.cluster.0.changes.subscribe());
-        // Like an older node, the fake ignores the topics in the request, and always sends the whole map.
+        // The fake ignores the topics in the request, and always sends the whole map.
         let maps = maps.map(move |_| Some(node.cluster.map(node.id)));
         let maps = maps.map(|cluster| Ok(pb::WatchClusterResponse { cluster, ..Default::default() }));
         Ok(self.stream(maps))

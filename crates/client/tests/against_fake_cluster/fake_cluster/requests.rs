@@ -23,7 +23,7 @@ impl RequestService for Node {
         &self,
         _: Request<pb::BatchSendRequestsRequest>,
     ) -> Result<Response<Self::BatchSendRequestsStream>, Status> {
-        Err(Status::unimplemented("older nodes don't have this method"))
+        Err(Status::invalid_argument("the batch is refused"))
     }
 
     async fn gather_replies(

@@ -31,7 +31,7 @@ impl TransactionService for Node {
         request: Request<pb::BatchCommitTransactionsRequest>,
     ) -> Result<Response<Self::BatchCommitTransactionsStream>, Status> {
         if request.get_ref().transactions.iter().any(|transaction| transaction.transaction_id == "no-batches") {
-            return Err(Status::unimplemented("an older node"));
+            return Err(Status::invalid_argument("the batch is refused"));
         }
         let committed = pb::CommitTransactionResponse { duplicate: true, ..Default::default() };
         let results = vec![pb::TransactionResult { index: 0, outcome: Some(Outcome::Committed(committed)) }];
