@@ -1,10 +1,11 @@
 //! Connection options, and the clients built from them.
 
 use crate::arguments::COMMON;
-use crate::context::{self, Target, Tls};
+use crate::context::{self, Context, Tls};
 use crate::failure::Failure;
 use clap::Args;
 use quorate_client::{Client, RetrySettings};
+use quorate_model::period::parse_duration;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -42,7 +43,7 @@ pub struct Connect {
 
     /// Timeout of a request or, with `pub`, of a message, including retries; where replicas move, the longest time
     /// without progress [default: 15s; 60s for `pub`, backups and mirrors, and for moves, where it is also the minimum]
-    #[arg(long, global = true, help_heading = COMMON, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, global = true, help_heading = COMMON, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
 }
 
@@ -92,7 +93,7 @@ impl Connect {
     pub(crate) fn client_with(&self, retry: RetrySettings) -> Result<Client, Failure> {
         let target = context::target(&self.server)?;
         build(
-            Target {
+            Context {
                 tls: self.tls(target.tls)?,
                 key_file: self.key_file().or(target.key_file),
                 servers: target.servers,
@@ -140,7 +141,7 @@ impl Connect {
     }
 }
 
-fn build(Target { servers, tls, key_file }: Target, retry: RetrySettings) -> Result<Client, Failure> {
+fn build(Context { servers, tls, key_file }: Context, retry: RetrySettings) -> Result<Client, Failure> {
     let mut builder = Client::builder().servers(servers).retry(retry);
     if let Some(tls) = tls {
         builder = builder.tls(tls.settings());

@@ -13,6 +13,11 @@ use std::path::{Path, PathBuf};
 /// The default client address of a local node.
 const DEFAULT_SERVER: &str = "127.0.0.1:50051";
 
+/// The files in which releases up to 0.5.0 store each context's TLS settings and the path of its API key, by the
+/// context's name. They lie beside the file of contexts, and the first change moves their content there.
+const TLS_FILE: &str = "tls.toml";
+const KEYS_FILE: &str = "keys.toml";
+
 /// The contexts of this user, as stored in the configuration directory.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
@@ -22,22 +27,20 @@ pub(crate) struct Contexts {
     pub(crate) current: Option<String>,
     #[serde(default)]
     pub(crate) contexts: BTreeMap<String, Context>,
-    /// The TLS settings of each context, by its name. They are stored in a separate file, because the first release
-    /// (0.1.0, commit 46d3ce5) rejects unknown fields in the file of contexts.
-    #[serde(skip)]
-    pub(crate) tls: BTreeMap<String, Tls>,
-    /// The path of each context's API key, by the context's name. These are stored in a separate file for the same
-    /// reason as `tls`.
-    #[serde(skip)]
-    pub(crate) keys: BTreeMap<String, PathBuf>,
 }
 
-/// The addresses of one cluster.
-#[derive(Clone, Debug, Deserialize, Serialize, PartialEq, Eq)]
+/// Which cluster to connect to, and how.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Context {
     /// `host:port` of one or more nodes; one that answers is enough.
     pub(crate) servers: Vec<String>,
+    /// The file with the API key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) key_file: Option<PathBuf>,
+    /// The TLS settings, or `None` to connect without TLS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) tls: Option<Tls>,
 }
 
 /// The TLS settings of a context.
@@ -95,20 +98,35 @@ fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), Failure> {
 
 impl Contexts {
     pub(crate) fn load() -> Result<Contexts, Failure> {
-        let contexts: Contexts = read(&directories::config_file()?)?;
-        Ok(Contexts { tls: read(&directories::tls_file()?)?, keys: read(&directories::keys_file()?)?, ..contexts })
+        Self::load_from(&directories::config_file()?)
     }
 
     pub(crate) fn save(&self) -> Result<(), Failure> {
-        let path = directories::tls_file()?;
-        if !self.tls.is_empty() || path.exists() {
-            write(&path, &self.tls)?;
+        self.save_to(&directories::config_file()?)
+    }
+
+    fn load_from(path: &Path) -> Result<Contexts, Failure> {
+        let mut stored: Contexts = read(path)?;
+        let mut tls: BTreeMap<String, Tls> = read(&path.with_file_name(TLS_FILE))?;
+        let mut keys: BTreeMap<String, PathBuf> = read(&path.with_file_name(KEYS_FILE))?;
+        for (name, context) in &mut stored.contexts {
+            context.tls = context.tls.take().or(tls.remove(name));
+            context.key_file = context.key_file.take().or(keys.remove(name));
         }
-        let path = directories::keys_file()?;
-        if !self.keys.is_empty() || path.exists() {
-            write(&path, &self.keys)?;
+        Ok(stored)
+    }
+
+    fn save_to(&self, path: &Path) -> Result<(), Failure> {
+        // The separate files are merged and deleted before the change is written. So a command that is interrupted
+        // neither loses a key, nor leaves a file behind that would bring a removed key back.
+        for separate in [TLS_FILE, KEYS_FILE].map(|name| path.with_file_name(name)) {
+            if separate.exists() {
+                write(path, &Self::load_from(path)?)?;
+                let failure = |error| Failure::new(format!("{} can't be deleted: {error}", separate.display()));
+                fs::remove_file(&separate).map_err(failure)?;
+            }
         }
-        write(&directories::config_file()?, self)
+        write(path, self)
     }
 
     pub(crate) fn select(&mut self, name: &str) -> Result<(), Failure> {
@@ -135,36 +153,19 @@ impl Contexts {
     /// Removes a context. If it was the selected one, the context named `instead` is selected, provided that it exists.
     pub(crate) fn remove(&mut self, name: &str, instead: Option<&str>) {
         self.contexts.remove(name);
-        self.tls.remove(name);
-        self.keys.remove(name);
         if self.current.as_deref() == Some(name) {
             self.current = instead.filter(|other| self.contexts.contains_key(*other)).map(str::to_owned);
         }
     }
 
-    fn selected(&self) -> Option<Target> {
-        let name = self.current.as_deref()?;
-        Some(Target {
-            servers: self.contexts.get(name)?.servers.clone(),
-            tls: self.tls.get(name).cloned(),
-            key_file: self.keys.get(name).cloned(),
-        })
+    fn selected(&self) -> Option<Context> {
+        self.contexts.get(self.current.as_deref()?).cloned()
     }
 }
 
-/// Which cluster to connect to, and how.
-pub(crate) struct Target {
-    /// The client addresses of the nodes to try.
-    pub(crate) servers: Vec<String>,
-    /// The TLS settings, or `None` to connect without TLS.
-    pub(crate) tls: Option<Tls>,
-    /// The file with the API key.
-    pub(crate) key_file: Option<PathBuf>,
-}
-
 /// Chooses the target: the given addresses (flag or environment), else the selected context, else the default.
-pub(crate) fn target(given: &[String]) -> Result<Target, Failure> {
-    let plain = |servers| Target { servers, tls: None, key_file: None };
+pub(crate) fn target(given: &[String]) -> Result<Context, Failure> {
+    let plain = |servers| Context { servers, ..Context::default() };
     let target = match given {
         [] => Contexts::load()?.selected().unwrap_or_else(|| plain(vec![DEFAULT_SERVER.to_owned()])),
         given => plain(given.to_vec()),
@@ -175,7 +176,7 @@ pub(crate) fn target(given: &[String]) -> Result<Target, Failure> {
 
 /// Returns the target for an option such as `mirror run --from`, whose value is either the name of a context or
 /// addresses separated by commas.
-pub(crate) fn named(cluster: &str) -> Result<Target, Failure> {
+pub(crate) fn named(cluster: &str) -> Result<Context, Failure> {
     if cluster.contains(':') {
         return target(&cluster.split(',').map(str::to_owned).collect::<Vec<_>>());
     }
@@ -199,15 +200,17 @@ pub(crate) fn check_address(address: &str) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
 
     fn with(names: &[&str], current: Option<&str>) -> Contexts {
-        let context = |name: &&str| ((*name).to_owned(), Context { servers: vec!["127.0.0.1:1".to_owned()] });
-        Contexts {
-            current: current.map(str::to_owned),
-            contexts: names.iter().map(context).collect(),
-            ..Contexts::default()
-        }
+        let context = |name: &&str| {
+            ((*name).to_owned(), Context { servers: vec!["127.0.0.1:1".to_owned()], ..Context::default() })
+        };
+        Contexts { current: current.map(str::to_owned), contexts: names.iter().map(context).collect() }
     }
 
     #[test]
@@ -238,5 +241,45 @@ mod tests {
         let mut contexts = with(&["dev"], None);
         assert!(contexts.select("prod").is_err());
         assert!(contexts.select("dev").is_ok());
+    }
+
+    /// Writes the three files of 0.5.0, and returns the path of the main one. `cloud` trusts the system's authorities,
+    /// and `gone` is no context.
+    fn in_three_files(directory: &Path) -> PathBuf {
+        let path = directory.join("config.toml");
+        let contexts = ["cloud", "dev", "shop"].map(|name| format!("[contexts.{name}]\nservers = ['{name}:1']\n"));
+        fs::write(&path, format!("current = 'shop'\n{}", contexts.concat())).unwrap();
+        fs::write(directory.join(TLS_FILE), "[cloud]\n[shop]\nca_file = '/ca.pem'\n").unwrap();
+        fs::write(directory.join(KEYS_FILE), "gone = '/gone.key'\nshop = '/shop.key'\n").unwrap();
+        path
+    }
+
+    #[test]
+    fn saving_moves_tls_settings_and_keys_into_one_private_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = in_three_files(directory.path());
+        let before = Contexts::load_from(&path).unwrap();
+        let shop = before.selected().unwrap();
+        assert_eq!((shop.key_file, shop.tls.unwrap().ca_file), (Some("/shop.key".into()), Some("/ca.pem".into())));
+        assert_eq!(before.contexts["cloud"].tls, Some(Tls::default()));
+
+        before.save_to(&path).unwrap();
+        assert_eq!(Contexts::load_from(&path).unwrap().contexts, before.contexts);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn the_separate_files_bring_back_no_key_or_tls_setting_that_was_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = in_three_files(directory.path());
+        let mut contexts = Contexts::load_from(&path).unwrap();
+        for name in ["gone", "shop"] {
+            let moved = Context { servers: vec!["other:1".to_owned()], ..Context::default() };
+            contexts.contexts.insert(name.to_owned(), moved);
+        }
+
+        contexts.save_to(&path).unwrap();
+        assert_eq!(Contexts::load_from(&path).unwrap().contexts, contexts.contexts);
     }
 }

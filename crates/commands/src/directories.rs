@@ -11,16 +11,6 @@ pub(crate) fn config_file() -> Result<PathBuf, Failure> {
     Ok(directory("XDG_CONFIG_HOME", ".config")?.join("config.toml"))
 }
 
-/// Returns the path of the file with the contexts' TLS settings.
-pub(crate) fn tls_file() -> Result<PathBuf, Failure> {
-    Ok(directory("XDG_CONFIG_HOME", ".config")?.join("tls.toml"))
-}
-
-/// Returns the path of the file that names the contexts' key files.
-pub(crate) fn keys_file() -> Result<PathBuf, Failure> {
-    Ok(directory("XDG_CONFIG_HOME", ".config")?.join("keys.toml"))
-}
-
 /// Returns the path of the development cluster's state file.
 pub(crate) fn dev_state_file() -> Result<PathBuf, Failure> {
     Ok(directory("XDG_STATE_HOME", ".local/state")?.join("dev.json"))
@@ -31,7 +21,7 @@ pub(crate) fn dev_data() -> Result<PathBuf, Failure> {
     Ok(directory("XDG_DATA_HOME", ".local/share")?.join("dev"))
 }
 
-/// Replaces a file atomically.
+/// Replaces a file atomically. Only its owner can read the new file.
 pub(crate) fn replace_file(path: &Path, text: &str) -> Result<(), Failure> {
     let directory = path.parent().unwrap_or(Path::new("."));
     let write = || {

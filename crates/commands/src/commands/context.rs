@@ -1,7 +1,7 @@
 //! `quorate context`: selects the cluster that commands connect to.
 
 use crate::connect::Connect;
-use crate::context::{Context, Contexts, Tls, check_address};
+use crate::context::{Contexts, Tls, check_address};
 use crate::failure::Failure;
 use crate::output::{Output, print_line};
 use crate::terminal::notice;
@@ -66,10 +66,10 @@ impl ContextCommand {
             }
             ContextCommand::Set { name, servers, no_tls } => {
                 servers.iter().try_for_each(|server| check_address(server))?;
-                let before = contexts.contexts.insert(name.clone(), Context { servers: servers.clone() });
+                let context = contexts.contexts.entry(name.clone()).or_default();
                 // Other servers may be another cluster, which must not get this cluster's API key.
-                let has_moved = before.is_some_and(|before| before.servers != *servers);
-                let forgotten = if has_moved { contexts.keys.remove(name) } else { None };
+                let forgotten = if context.servers == *servers { None } else { context.key_file.take() };
+                context.servers.clone_from(servers);
                 if let Some(key_file) = forgotten.filter(|_| connect.key_file().is_none()) {
                     let key_file = key_file.display();
                     notice!(
@@ -77,13 +77,10 @@ impl ContextCommand {
                     );
                 }
 
-                let earlier = contexts.tls.remove(name);
-                let tls = if *no_tls { None } else { connect.tls(earlier)? };
-                if let Some(tls) = tls.map(with_absolute_paths).transpose()? {
-                    contexts.tls.insert(name.clone(), tls);
-                }
+                let tls = if *no_tls { None } else { connect.tls(context.tls.take())? };
+                context.tls = tls.map(with_absolute_paths).transpose()?;
                 if let Some(key_file) = connect.key_file() {
-                    contexts.keys.insert(name.clone(), absolute("--key-file", &key_file)?);
+                    context.key_file = Some(absolute("--key-file", &key_file)?);
                 }
 
                 contexts.save()?;
@@ -123,8 +120,8 @@ fn absolute(option: &str, path: &Path) -> Result<PathBuf, Failure> {
 impl<'a> Row<'a> {
     fn of(contexts: &'a Contexts, name: &'a str) -> Row<'a> {
         let selected = contexts.current.as_deref() == Some(name);
-        let servers = contexts.contexts.get(name).map_or(&[][..], |context| &context.servers);
-        Row { name, selected, servers, tls: contexts.tls.contains_key(name) }
+        let context = &contexts.contexts[name];
+        Row { name, selected, servers: &context.servers, tls: context.tls.is_some() }
     }
 }
 

@@ -69,16 +69,10 @@ pub(crate) async fn close(cluster: &DevCluster) -> Result<(), Failure> {
 
 /// Stores the cluster's addresses as a context, with its CA and key if it has them.
 pub(crate) fn remember(cluster: &DevCluster, name: &str, contexts: &mut Contexts) {
-    contexts.contexts.insert(name.to_owned(), Context { servers: cluster.public_addresses() });
-    contexts.tls.remove(name);
-    contexts.keys.remove(name);
-    if let Some(key) = key_file(&cluster.directory) {
-        contexts.keys.insert(name.to_owned(), key);
-    }
     let ca_file = ca_file(&cluster.directory);
-    if ca_file.exists() {
-        contexts.tls.insert(name.to_owned(), Tls { ca_file: Some(ca_file), ..Tls::default() });
-    }
+    let tls = ca_file.exists().then(|| Tls { ca_file: Some(ca_file), ..Tls::default() });
+    let context = Context { servers: cluster.public_addresses(), key_file: key_file(&cluster.directory), tls };
+    contexts.contexts.insert(name.to_owned(), context);
 }
 
 /// Creates an invitation for a new node, if the cluster requires one.
