@@ -68,22 +68,15 @@ const AUDITED: &[(&str, &str, &str, &str)] = &[
     ("RecordBackup", "backup create backup --alert-after 1d", "cluster.backup", "alert after"),
     ("DeleteTopic", "topic delete events --yes", "topics.delete", ""),
     ("ImportMetadata", "restore backup --topic events", "topics.import", ""),
-    ("DecideTransaction", "transaction discard $($Q transaction hold --to jobs a)", "transactions.discard", "half"),
+    ("DecideTransaction", "transaction discard $($Q transaction hold --to jobs -m a)", "transactions.discard", "half"),
     ("DrainNode", "node drain 4 --no-wait", "nodes.drain", ""),
     ("RotateAuthority", "access ca rotate", "access.ca.rotate", ""),
 ];
 
 /// RPCs that are audited, but need more set-up than this file's test has. Each commits either a command that names its
 /// caller, or an audit note.
-const AUDITED_ELSEWHERE: &[&str] = &[
-    "FinishUpgrade",
-    "MoveReplica",
-    "RedriveDeadLetters",
-    "RemoveNode",
-    "RestrictPushSecrets",
-    "RetrySaga",
-    "SkipSagaStep",
-];
+const AUDITED_ELSEWHERE: &[&str] =
+    &["FinishUpgrade", "MoveReplica", "RedriveDeadLetters", "RemoveNode", "RetrySaga", "SkipSagaStep"];
 
 /// RPCs that leave no audit entry, because they only move messages or change nothing. An import is audited once, by
 /// `ImportMetadata`.

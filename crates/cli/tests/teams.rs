@@ -135,7 +135,7 @@ fn teams_are_isolated_in_transaction_ids_source_attributes_keys_and_quotas() {
     teams.by("a.lead", "topic create a.fourth --partitions 1").fails(1, &["limits topics to 3"]);
     assert!(teams.by("admin", "access quota ls").ok().text().contains("3 of 3 topics, 3 of 4 partitions"));
 
-    let handle = teams.by("b.lead", "transaction hold --to b.shared half -o json").ok().object()["handle"].clone();
+    let handle = teams.by("b.lead", "transaction hold --to b.shared -m half -o json").ok().object()["handle"].clone();
     teams.by("a.lead", &format!("transaction discard {}", handle.as_str().unwrap())).ok();
     teams.by("admin", &format!("backup create {}", teams.0.user().home().join("backup").display())).ok();
     let events = teams.wait_for("_audit", "cluster.export");

@@ -93,12 +93,12 @@ fn a_half_message_is_published_or_discarded_and_never_both() {
     let cluster = Cluster::start(3);
     let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
     ["a", "b", "checks"].iter().for_each(|topic| _ = run(&format!("topic create {topic} --partitions 1")).ok());
-    let hold = |rest: &str| run(&format!("transaction hold --to a --to b {rest}")).ok().text().trim().to_owned();
+    let hold = |rest: &str| run(&format!("transaction hold --to a --to b -m {rest}")).ok().text().trim().to_owned();
     let kept = hold("1 --id one");
     let dropped = hold("2");
     assert_eq!(hold("1 --id one"), kept);
-    run("transaction hold --to a 0 --check-topic a").fails(1, &["hold.check_topic", "before the decision"]);
-    run("transaction hold --to a 0 --expire-after 25h").fails(1, &["hold.expire_after", "86400s"]);
+    run("transaction hold --to a -m 0 --check-topic a").fails(1, &["hold.check_topic", "before the decision"]);
+    run("transaction hold --to a -m 0 --expire-after 25h").fails(1, &["hold.expire_after", "86400s"]);
     run("transaction publish nonsense").fails(1, &["handle", "transaction ls"]);
     run("transaction publish a~0~7").fails(1, &["TRANSACTION_NOT_FOUND"]);
     assert_eq!(run("transaction ls -o json").ok().objects()[0]["handle"], kept);
@@ -275,14 +275,12 @@ echo line > lines; echo '{"topic":"a","data":"object"}' > objects
 for input in '--to a -m option' '--to a -f lines' '-f objects'; do
     quorate transaction commit $input > /dev/null
     quorate transaction publish "$(quorate transaction hold $input)" > /dev/null
-done
-quorate transaction commit --to a lines > /dev/null
-quorate transaction publish "$(quorate transaction hold --to a argument)" > /dev/null"#;
+done"#;
     shell(&cluster, cluster.user().home(), script);
     let read = cluster.line("read a --from earliest --exit -o json").ok().objects();
     let read: Vec<_> = read.iter().map(|message| message["data"].as_str().unwrap()).collect();
-    assert_eq!(read, ["option", "option", "line", "line", "object", "object", "line", "argument"]);
-    cluster.line("transaction commit --to a hello").fails(1, &["hello", "--message"]);
+    assert_eq!(read, ["option", "option", "line", "line", "object", "object"]);
+    cluster.line("transaction commit --to a hello").fails(2, &["unexpected argument 'hello'"]);
 }
 
 #[test]

@@ -14,7 +14,6 @@ use clap::{Args, Subcommand};
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_client::{Client, ClientError, Committed, Executed, Message, Transaction};
 use serde::Serialize;
-use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TransactionCommand {
@@ -41,9 +40,6 @@ pub(crate) enum TransactionCommand {
 /// to all topics that are named, in a transaction of its own.
 #[derive(Debug, Args)]
 pub(crate) struct Commit {
-    /// Input file, as with --file. Scripts written for 0.1 pass it as an argument
-    #[arg(hide = true, conflicts_with_all = ["file", "messages"])]
-    path: Option<PathBuf>,
     #[command(flatten)]
     messages: Messages,
     /// Id of the transaction: for at least ten minutes, repeating the command publishes nothing
@@ -82,10 +78,9 @@ impl TransactionCommand {
 
 impl Commit {
     async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
-        let mut messages = self.messages.clone();
-        messages.file = self.path.clone().unwrap_or(messages.file);
+        let messages = &self.messages;
         let is_one = messages.to.is_empty() || !messages.messages.is_empty();
-        let summary = if is_one { self.once(client, &messages).await } else { self.each(client, &messages).await }?;
+        let summary = if is_one { self.once(client, messages).await } else { self.each(client, messages).await }?;
         output.result(&summary, || {
             let Summary { transactions, messages, pending, .. } = &summary;
             let count = |number: &u64, word: &str| format!("{number} {word}{}", if *number == 1 { "" } else { "s" });

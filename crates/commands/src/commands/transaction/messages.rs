@@ -10,7 +10,7 @@ use quorate_client::{Message, Transaction};
 use crate::commands::publish::input::{Format, Input};
 use crate::failure::Failure;
 
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 pub(super) struct Messages {
     /// Topic that gets every message, or every line of the input; may be repeated
     #[arg(long, value_name = "TOPIC")]
@@ -20,7 +20,7 @@ pub(super) struct Messages {
     pub(super) messages: Vec<String>,
     /// Input: a JSON object for each message, or with --to, a line for each. `-` is standard input
     #[arg(short, long, default_value = "-")]
-    pub(super) file: PathBuf,
+    file: PathBuf,
 }
 
 impl Messages {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{Client, Decided, PendingTransaction};
-use quorate_model::period::duration_text;
+use quorate_model::period::{duration_text, parse_duration};
 use serde::Serialize;
 use serde_json::json;
 
@@ -21,9 +21,6 @@ use crate::values::{counted, counted_as};
 /// --to, the lines of the input.
 #[derive(Debug, Args)]
 pub(crate) struct Hold {
-    /// Messages, as with --message. Scripts written for 0.1 pass them as arguments
-    #[arg(hide = true, requires = "to", conflicts_with_all = ["file", "messages"])]
-    data: Vec<String>,
     #[command(flatten)]
     messages: Messages,
     /// Id of the transaction: repeating the command prints the same handle
@@ -33,10 +30,10 @@ pub(crate) struct Hold {
     #[arg(long, value_name = "TOPIC")]
     check_topic: Option<String>,
     /// Time until the first check; the pause then doubles [default: 30s]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, requires = "check_topic")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "check_topic")]
     check_after: Option<Duration>,
     /// Time after which the broker discards it [default: 24h]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     expire_after: Option<Duration>,
 }
 
@@ -72,9 +69,7 @@ struct Row {
 impl Hold {
     pub(super) async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
         let mut transaction = begin(client, self.id.as_deref());
-        let mut messages = self.messages.clone();
-        messages.messages.extend_from_slice(&self.data);
-        messages.add_to(&mut transaction).await?;
+        self.messages.add_to(&mut transaction).await?;
         let Self { check_after, expire_after, .. } = *self;
         let hold = quorate_client::Hold { check_topic: self.check_topic.clone(), check_after, expire_after };
         let half = transaction.hold(hold).await?;
