@@ -8,7 +8,7 @@
 //! - [`dev`]: the local cluster of `quorate dev`
 //! - [`connect`], [`context`], [`directories`]: connection options, named clusters, and the user's files
 //! - [`values`]: parses sizes, times and positions
-//! - [`text`], [`lines`]: input for `pub`; [`messages`], [`forecast`]: print messages and forecasts
+//! - [`text_file`], [`lines`]: read input; [`messages`], [`forecast`]: print messages and forecasts
 //! - [`output`], [`failure`]: print results and errors; [`terminal`]: escapes users' text in both
 //! - [`envelope`]: the options of end-to-end encryption
 //! - [`removal`]: asks before unread messages are removed
@@ -39,7 +39,6 @@ mod secret_file;
 mod server_side;
 mod stop;
 mod terminal;
-mod text;
 mod text_file;
 mod values;
 mod waiting;

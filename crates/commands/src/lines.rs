@@ -1,7 +1,8 @@
 //! Splits input into lines.
 
-use crate::text;
-use std::io::{self, BufRead, BufReader, Read};
+use encoding_rs::{Encoding, UTF_8};
+use encoding_rs_rw::{DecodingReader, MalformedError};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 
 /// No topic accepts longer messages, so a longer line need not be held in memory.
 const LINE_BYTES_MAX: u64 = 16 << 20;
@@ -21,12 +22,30 @@ pub(crate) struct Lines<R> {
     /// Whether the first line ended with CRLF. Only then is a carriage return removed from the end of each line;
     /// otherwise it is part of the data.
     is_crlf: bool,
+    /// Whether the input began with a byte-order mark of UTF-16, and is therefore converted to UTF-8.
+    pub(crate) is_utf16: bool,
 }
 
-/// Returns the lines of `source`, after decoding UTF-16 and removing a byte-order mark.
+/// Returns the lines of `source`. A byte-order mark is removed, and one of UTF-16 has the rest converted to UTF-8. All
+/// other input stays as it is, because it may be binary data.
 pub(crate) fn of(source: impl Read + Send + 'static) -> io::Result<Lines<Box<dyn Read + Send>>> {
-    let source = BufReader::with_capacity(1 << 16, text::decode(source)?);
-    Ok(Lines { source, number: 0, is_crlf: false })
+    const BUFFER_BYTES: usize = 64 << 10;
+    const MARK_BYTES_MAX: u64 = 3;
+
+    // Stop at a newline, so that a short first line doesn't wait for the next one.
+    let mut source = BufReader::new(source);
+    let mut start = Vec::new();
+    source.by_ref().take(MARK_BYTES_MAX).read_until(b'\n', &mut start)?;
+    let (encoding, mark) = Encoding::for_bom(&start).unwrap_or((UTF_8, 0));
+    let rest = Cursor::new(start.split_off(mark)).chain(source);
+
+    let is_utf16 = encoding != UTF_8;
+    let text: Box<dyn Read + Send> = if is_utf16 {
+        Box::new(DecodingReader::new(rest, encoding.new_decoder_without_bom_handling()))
+    } else {
+        Box::new(rest)
+    };
+    Ok(Lines { source: BufReader::with_capacity(BUFFER_BYTES, text), number: 0, is_crlf: false, is_utf16 })
 }
 
 impl<R: Read> Lines<R> {
@@ -54,7 +73,13 @@ impl<R: Read> Iterator for Lines<R> {
 
     fn next(&mut self) -> Option<io::Result<Line>> {
         let number = self.number + 1;
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("line {number}: {error}"));
+        let named = |error: io::Error| {
+            let why = match MalformedError::wrapped_in(&error) {
+                Some(_) => "the input has a byte-order mark of UTF-16, but isn't valid UTF-16".to_owned(),
+                None => error.to_string(),
+            };
+            io::Error::new(error.kind(), format!("line {number}: {why}"))
+        };
         self.read().map_err(named).transpose()
     }
 }
@@ -72,6 +97,47 @@ mod tests {
         assert_eq!(read(b""), Vec::<Vec<u8>>::new());
         assert_eq!(read(b"a\n\nb\r\n"), [&b"a"[..], b"", b"b\r"]);
         assert_eq!(read(b"\xff\x00\nlast"), [&b"\xff\x00"[..], b"last"]);
+    }
+
+    #[test]
+    fn no_encoding_is_guessed() {
+        assert_eq!(read(b"A\0B\0"), [b"A\0B\0"]);
+        assert_eq!(read(b"\0A\0\n\0B"), [&b"\0A\0"[..], b"\0B"]);
+        assert_eq!(read(b"\xef\xbb"), [b"\xef\xbb"]);
+        assert_eq!(read(b"\xef\xbb\xbfcaf\xe9\n\xff\xfe"), [&b"caf\xe9"[..], b"\xff\xfe"]);
+    }
+
+    #[test]
+    fn utf16_is_converted_also_if_it_arrives_byte_by_byte() {
+        for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+            let empty: Box<dyn Read + Send> = Box::new(io::empty());
+            let encoded = "\u{feff}上 🦀\n\u{fffd}".encode_utf16().flat_map(bytes);
+            let source = encoded.fold(empty, |source, byte| Box::new(source.chain(Cursor::new([byte]))));
+            let lines: Vec<_> = of(source).expect("readable").map(|line| line.expect("valid").bytes).collect();
+            assert_eq!(lines, ["上 🦀", "\u{fffd}"].map(str::as_bytes));
+        }
+    }
+
+    #[test]
+    fn damaged_utf16_is_an_error_that_names_its_line() {
+        for text in [&b"\xff\xfea\0\n\0\x00\xd8b\0"[..], b"\xff\xfea\0\n\0b"] {
+            let mut lines = of(text).expect("readable");
+            assert_eq!(lines.next().expect("a line").expect("valid").bytes, b"a");
+            let error = lines.next().expect("an answer").expect_err("damaged").to_string();
+            assert!(error.starts_with("line 2: ") && error.contains("isn't valid UTF-16"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_short_first_line_does_not_wait_for_more_input() {
+        struct Unavailable;
+        impl Read for Unavailable {
+            fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+                Err(io::ErrorKind::WouldBlock.into())
+            }
+        }
+        let mut lines = of(b"1\n".chain(Unavailable)).expect("readable");
+        assert_eq!(lines.next().expect("a line").expect("readable").bytes, b"1");
     }
 
     #[test]

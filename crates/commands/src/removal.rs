@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use clap::Args;
 use futures::TryStreamExt;
 use nix::unistd::{getpgid, getpid, getppid, getsid, tcgetpgrp};
-use quorate_client::{Accuracy, Client, ClientError, Reason, Retention, Start, SubscriptionDetails, Topic};
+use quorate_client::{Accuracy, Client, ClientError, Reason, Retention, Start, Subscription, Topic};
 
 use crate::failure::Failure;
 use crate::terminal::notice;
@@ -88,7 +88,7 @@ impl Removal<'_> {
     async fn unread(&self, client: &Client) -> Result<Vec<String>, ClientError> {
         let name = match *self {
             Self::Subscription(name) => {
-                return Ok(Vec::from_iter(unread_by(&client.subscriptions().describe(name).await?, None)));
+                return Ok(Vec::from_iter(unread_by(&client.subscriptions().get(name).await?, None)));
             }
             Self::Topic(name) | Self::Before(name, ..) | Self::Beyond(name, _) => name,
         };
@@ -98,10 +98,10 @@ impl Removal<'_> {
         let mut readers = Vec::new();
         let groups = client.consumer_groups();
         for subscription in client.subscriptions().list_of(name).await? {
-            let details = client.subscriptions().describe(&subscription.name).await?;
-            readers.push(unread_by(&details, Some(&removed)));
+            let subscription = client.subscriptions().get(&subscription.name).await?;
+            readers.push(unread_by(&subscription, Some(&removed)));
             if matches!(self, Self::Beyond(_, new) if lowered(topic.retention.age, new.age).is_some()) {
-                readers.push(scheduled_by(&details));
+                readers.push(scheduled_by(&subscription));
             }
         }
 
@@ -185,12 +185,12 @@ fn count_from(offsets: &Range<u64>, first: u64) -> u64 {
 
 /// Describes the part of a subscription's backlog that lies in the `removed` offsets, or the whole backlog if `removed`
 /// is `None`. Returns `None` if no unread message would be lost.
-fn unread_by(details: &SubscriptionDetails, removed: Option<&Removed>) -> Option<String> {
+fn unread_by(subscription: &Subscription, removed: Option<&Removed>) -> Option<String> {
     let mut count = 0;
-    let mut accuracy = details.accuracy();
-    for status in &details.subscription.partition_status {
+    let mut accuracy = subscription.accuracy();
+    for status in &subscription.partition_status {
         let backlog = status.numbers.as_ref().map_or(0, |it| it.backlog_messages);
-        let Some((removed, progress)) = removed.zip(details.progress.get(&status.partition)) else {
+        let Some((removed, progress)) = removed.zip(subscription.progress.get(&status.partition)) else {
             count += backlog;
             continue;
         };
@@ -203,13 +203,13 @@ fn unread_by(details: &SubscriptionDetails, removed: Option<&Removed>) -> Option
             .with(Accuracy { may_be_more: false, may_be_less: !is_contiguous && removed.end < progress.end_offset });
     }
     let sign = accuracy.sign();
-    let name = &details.subscription.name;
+    let name = &subscription.name;
     (count > 0 || accuracy.may_be_more)
         .then(|| format!("{sign}{} of subscription {name}", counted(count, "unread message")))
 }
 
 /// Describes the messages that a shorter retention may remove before they are due.
-fn scheduled_by(SubscriptionDetails { subscription, .. }: &SubscriptionDetails) -> Option<String> {
+fn scheduled_by(subscription: &Subscription) -> Option<String> {
     let count: u64 = subscription.numbers().depths.values().map(|(_, waiting)| waiting).sum();
     let messages = counted(count, "scheduled message");
     let name = &subscription.name;

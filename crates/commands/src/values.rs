@@ -5,6 +5,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 use quorate_client::Start;
+use quorate_model::period::parse_duration;
 use quorate_model::size::parse_size;
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -44,9 +45,7 @@ pub(crate) fn size_up_to<T: TryFrom<u64>>(maximum: u64) -> impl Fn(&str) -> Resu
 
 /// Parses a retention limit on age: a duration such as `7d`, or `forever`.
 pub(crate) fn age_limit(text: &str) -> Result<Limit<Duration>, String> {
-    limit_or_forever(text, |text| {
-        humantime::parse_duration(text).map_err(|error| format!("{error}; write 7d, 12h or `forever`"))
-    })
+    limit_or_forever(text, |text| parse_duration(text).map_err(|error| format!("{error}; write 7d, 12h or `forever`")))
 }
 
 /// Parses a retention limit on bytes: a size, or `forever`.
@@ -91,7 +90,7 @@ pub(crate) fn time(text: &str) -> Result<SystemTime, String> {
 /// Reads a time as [`time`] does, where local time is that of `zone`.
 fn time_in(zone: &TimeZone, text: &str) -> Result<SystemTime, String> {
     if let Some(ago) = text.strip_suffix(" ago") {
-        let ago = humantime::parse_duration(ago).map_err(|error| error.to_string())?;
+        let ago = parse_duration(ago)?;
         return Ok(SystemTime::now().checked_sub(ago).unwrap_or(UNIX_EPOCH));
     }
     // Accept a space before the offset, as `date` prints it.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use quorate_model::period::parse_duration;
 use tokio::time::{Instant, sleep};
 
 use crate::failure::Failure;
@@ -22,7 +23,7 @@ pub(crate) struct Wait {
     #[arg(long)]
     wait: bool,
     /// Stop waiting after this time, with exit code 3; the work goes on [default: no limit]
-    #[arg(long, value_name = "DURATION", requires = "wait", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", requires = "wait", value_parser = parse_duration)]
     wait_timeout: Option<Duration>,
 }
 
@@ -34,10 +35,6 @@ pub(crate) struct Progress<T> {
 }
 
 impl Wait {
-    pub(crate) fn is_asked(&self) -> bool {
-        self.wait
-    }
-
     /// Polls until nothing is pending, and returns the last poll's result. Without `--wait`, returns `None` at once.
     /// `work` names the work in the error after a timeout.
     pub(crate) async fn until_done<T>(

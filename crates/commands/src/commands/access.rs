@@ -16,9 +16,9 @@ use crate::terminal::notice;
 use clap::{Args, Subcommand};
 use quorate_client::{Access, AccessMode, Client, Grant, KeyInfo, Reason};
 use quorate_model::access::{Permission, Role};
+use quorate_model::period::rfc3339_seconds;
 use serde::Serialize;
 use std::path::PathBuf;
-use std::time::SystemTime;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AccessCommand {
@@ -75,11 +75,6 @@ pub(crate) enum AccessCommand {
     },
     /// List requests that were denied, or would be denied in a closed cluster
     Report,
-    /// Give push secrets only to backups and mirrors whose key may update the subscription. This can't be undone
-    ///
-    /// Only a cluster that was upgraded from 0.2.0 or earlier without running 0.3.0 gives them to others.
-    /// `quorate diagnose` lists those keys.
-    RestrictPushSecrets,
 }
 
 #[derive(Debug, Subcommand)]
@@ -197,11 +192,6 @@ impl AccessCommand {
             AccessCommand::Test { caller, permission, name } => {
                 test_permission(&access, caller, permission, name, output).await
             }
-            AccessCommand::RestrictPushSecrets => {
-                access.restrict_push_secrets().await?;
-                let text = "backups and mirrors now need subscriptions.update to get a push secret";
-                output.lines(&serde_json::json!({ "push_secrets_restricted": true }), || vec![text.to_owned()])
-            }
             AccessCommand::Ca { command: Some(CaCommand::Rotate { finish }) } => {
                 authority::rotate(&access, *finish, output).await
             }
@@ -307,7 +297,7 @@ impl Create {
         let mut others = keys.filter(|other| other.name == self.name && other.fingerprint != fingerprint);
         if let Some(other) = others.next() {
             let name = &self.name;
-            let created = time_to_the_second(other.created);
+            let created = rfc3339_seconds(other.created);
             notice!(
                 "note: {name} also has a key from {created}; once nobody uses it: quorate access key revoke {name} {}",
                 other.fingerprint
@@ -349,16 +339,12 @@ fn mode_name(mode: Option<AccessMode>) -> String {
     mode.map_or_else(|| "unknown".to_owned(), |mode| mode.to_string())
 }
 
-fn time_to_the_second(time: SystemTime) -> String {
-    humantime::format_rfc3339_seconds(time).to_string()
-}
-
 impl From<KeyInfo> for KeyRow {
     fn from(key: KeyInfo) -> KeyRow {
         KeyRow {
             name: key.name,
             fingerprint: key.fingerprint,
-            created: time_to_the_second(key.created),
+            created: rfc3339_seconds(key.created),
             secret: None,
             scram_user: None,
         }

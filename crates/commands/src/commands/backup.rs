@@ -11,6 +11,7 @@ use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use quorate_archive::backup::{self, Created, Incomplete, OpenTransaction, Options, Summary, Verified};
 use quorate_archive::{MissingBlob, Store};
+use quorate_model::period::parse_duration;
 use serde_json::json;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -39,7 +40,7 @@ pub(crate) enum BackupCommand {
         with_ca: bool,
         /// Age from which alerts and `diagnose` report the last complete backup as late; 0s: never. The cluster keeps
         /// the value [default: unchanged, and 25h at first]
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         alert_after: Option<Duration>,
     },
     /// List the runs of a backup
@@ -52,7 +53,7 @@ pub(crate) enum BackupCommand {
         #[command(flatten)]
         at: Location,
         /// How far back from the newest run restores stay possible, such as 30d
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         keep: Duration,
     },
     /// Switch an encrypted backup to the first key of --master-key-file, so that it no longer needs the others

@@ -2,6 +2,7 @@
 
 mod erase;
 mod verify;
+pub(super) mod versions;
 mod zones;
 
 use self::erase::Erase;
@@ -14,9 +15,11 @@ use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::forecast::ShownForecast;
 use crate::output::{Output, split_lines, table};
+use crate::terminal::notice;
 use crate::values::counted;
 use clap::{Args, Subcommand};
-use quorate_client::{Client, ClusterReport, ClusterView, HealthStatus, NodeHealth, PartitionCondition, PartitionView};
+use quorate_client::{Client, ClusterStatus, ClusterView, HealthStatus, NodeHealth, PartitionCondition, PartitionView};
+use quorate_model::period::parse_duration;
 use serde::Serialize;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -47,7 +50,8 @@ pub(crate) enum ClusterCommand {
 #[derive(Debug, Args)]
 pub(crate) struct Health {
     /// Wait until the cluster is healthy, at most this long [default: 60s]
-    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "60s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "60s",
+          value_parser = parse_duration)]
     wait: Option<Duration>,
     /// Keep running, and print the health whenever it changes
     #[arg(long, conflicts_with = "wait")]
@@ -99,9 +103,11 @@ struct HealthRow {
     /// reach it without those certificates.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     certificate_problems: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    feature_level: Option<u32>,
+    feature_level: u32,
     upgrade_held: bool,
+    /// The warning about nodes whose release is too old. They don't make the cluster unhealthy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unsupported: Option<String>,
 }
 
 impl ClusterCommand {
@@ -112,7 +118,11 @@ impl ClusterCommand {
                 let view = client.cluster().get().await?;
                 check_bootstrapped(&client, &view).await?;
                 let health = client.cluster().health(HEALTH_TIMEOUT).await?;
-                let row = StatusRow::of(&view, &health, &client.cluster().report().await?);
+                let status = client.cluster().status().await?;
+                if let Some(warning) = versions::unsupported(&status) {
+                    notice!("warning: {warning}");
+                }
+                let row = StatusRow::of(&view, &health, &status);
                 output.lines(&row, || row.text())
             }
             ClusterCommand::Rebalance(rebalance) => rebalance.run(&client, connect.move_timeout(), output).await,
@@ -121,6 +131,7 @@ impl ClusterCommand {
             ClusterCommand::Erasure => erase::show(&client, output).await,
             ClusterCommand::Zones(zones) => zones.run(&client, output).await,
             ClusterCommand::FinishUpgrade => {
+                versions::require_supported(&client.cluster().status().await?)?;
                 let level = client.cluster().finish_upgrade().await?;
                 let text = format!("the upgrade is finished: the cluster has feature level {level}");
                 output.lines(&serde_json::json!({ "feature_level": level }), || vec![text])
@@ -165,10 +176,10 @@ impl HealthRow {
         let view = client.cluster().get().await?;
         check_bootstrapped(client, &view).await.map_err(|failure| Failure::unhealthy(failure.to_string()))?;
         let nodes = client.cluster().health(HEALTH_TIMEOUT).await?;
-        let report = client.cluster().report().await?;
-        let mut row = HealthRow::of(&view, &nodes, &report.status.conditions);
-        let slow = report.slow_disks.iter().map(|node| format!("the disk of node {node} hangs or is very slow"));
-        let differing = report.differing.iter().map(|((topic, partition), nodes)| {
+        let status = client.cluster().status().await?;
+        let mut row = HealthRow::of(&view, &nodes, &status.conditions);
+        let slow = status.slow_disks.iter().map(|node| format!("the disk of node {node} hangs or is very slow"));
+        let differing = status.differing.iter().map(|((topic, partition), nodes)| {
             format!(
                 "{}: the replica on node {} differs from the others",
                 label(topic.as_deref(), *partition),
@@ -176,12 +187,13 @@ impl HealthRow {
             )
         });
         row.problems.splice(..0, slow.chain(differing));
-        // The report is newer than `nodes`, so it may list a node that has registered since they were checked.
-        let unchecked = report.status.nodes.iter().map(|node| node.node_id.get()).filter(|id| !is_listed(&nodes, *id));
+        // The status is newer than `nodes`, so it may list a node that has registered since they were checked.
+        let unchecked = status.nodes.iter().map(|node| node.node_id.get()).filter(|id| !is_listed(&nodes, *id));
         row.problems.extend(unchecked.map(|id| format!("node {id} has just registered, and may not be ready yet")));
         row.certificate_problems
-            .extend(report.certificate_problems.iter().map(|(id, why)| format!("node {id}: {why}")));
-        let ClusterReport { feature_level, upgrade_held, .. } = report;
+            .extend(status.certificate_problems.iter().map(|(id, why)| format!("node {id}: {why}")));
+        row.unsupported = versions::unsupported(&status);
+        let ClusterStatus { feature_level, upgrade_held, .. } = status;
         Ok(HealthRow { healthy: row.problems.is_empty(), feature_level, upgrade_held, ..row })
     }
 
@@ -234,18 +246,20 @@ impl HealthRow {
             nodes_ready,
             problems,
             certificate_problems: Vec::new(),
-            feature_level: None,
+            feature_level: 0,
             upgrade_held: false,
+            unsupported: None,
         }
     }
 
     fn text(&self) -> Vec<String> {
         let word = if self.healthy { "healthy" } else { "unhealthy" };
         let head = format!("{word}: {} of {} nodes ready", self.nodes_ready, self.nodes);
-        let held = self.feature_level.filter(|_| self.upgrade_held).map(|level| {
+        let held = self.upgrade_held.then(|| {
+            let level = self.feature_level;
             format!("the upgrade is held at feature level {level}; `quorate cluster finish-upgrade` finishes it")
         });
-        let problems = self.problems.iter().chain(&self.certificate_problems).chain(&held);
+        let problems = self.problems.iter().chain(&self.certificate_problems).chain(&held).chain(&self.unsupported);
         std::iter::once(head).chain(problems.map(|problem| format!("  {problem}"))).collect()
     }
 
@@ -292,8 +306,7 @@ fn node_problem(node: &NodeHealth) -> Option<String> {
 }
 
 impl StatusRow {
-    fn of(view: &ClusterView, health: &[NodeHealth], report: &ClusterReport) -> StatusRow {
-        let status = &report.status;
+    fn of(view: &ClusterView, health: &[NodeHealth], status: &ClusterStatus) -> StatusRow {
         let state = |id: u64| match health.iter().find(|node| node.node_id == id).map(|node| &node.status) {
             Some(HealthStatus::Ready) => "ready",
             Some(HealthStatus::NotReady) => "not ready",
@@ -314,14 +327,14 @@ impl StatusRow {
                 leads: reported.map_or(0, |reported| reported.leads as usize),
                 disk_bytes: reported.map_or(0, |reported| reported.disk_bytes),
                 disk_free_bytes: reported.map_or(0, |reported| reported.disk_free_bytes),
-                disk_full_in: ShownForecast(reported.and_then(|it| report.disk_full_in.get(&it.node_id)).copied()),
+                disk_full_in: ShownForecast(reported.and_then(|it| status.disk_full_in.get(&it.node_id)).copied()),
             }
         };
 
         let topic = |(name, topic): (&String, &quorate_client::TopicView)| TopicRow {
             name: name.clone(),
             topic_id: topic.id.get(),
-            partitions: PartitionRow::all_of(name, topic, report),
+            partitions: PartitionRow::all_of(name, topic, status),
         };
         StatusRow {
             cluster: view.cluster.clone(),

@@ -17,6 +17,7 @@ use crate::terminal::{marked_lines, notice};
 use crate::values::counted;
 use clap::{Args, ValueEnum};
 use quorate_model::diagnosis::{self, Rule, Severity};
+use quorate_model::period::parse_duration;
 use serde::Serialize;
 use std::fs::File;
 use std::io::Write;
@@ -31,10 +32,10 @@ pub(crate) struct Diagnose {
     /// The symptom to explain [default: all but start]
     symptom: Option<Symptom>,
     /// How long to watch
-    #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = parse_duration)]
     watch: Duration,
     /// Age from which a waiting message or transaction counts as stuck
-    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_duration)]
     stuck_after: Duration,
     /// Also write findings, settings, status and metrics to this new file, as JSON, without payloads or secrets
     #[arg(long, value_name = "FILE")]
@@ -138,8 +139,7 @@ impl Diagnose {
                 );
             }
 
-            let stopped =
-                if is_asked { owners::stopped(&client, observation.of_nodes.as_ref()).await } else { Vec::new() };
+            let stopped = if is_asked { owners::stopped(&client).await } else { Vec::new() };
             let is_shown = |name: &str| self.symptom.is_none() || Symptom::from_str(name, false).ok() == self.symptom;
             for found in observation.of_nodes.iter().flat_map(|it| &it.notices).filter(|it| is_shown(&it.symptom)) {
                 notice!("note: {}; {}", found.cause, found.remedy);

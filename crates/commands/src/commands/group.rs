@@ -48,15 +48,12 @@ impl GroupCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         match self {
             Self::Ls { share_groups } => {
-                let groups = connect.client()?.consumer_groups();
-                let list = if *share_groups || !output.is_json() {
-                    groups.list_with_share_groups().await?
-                } else {
-                    groups.list().await?
-                };
+                let list = connect.client()?.consumer_groups().list().await?;
                 if output.is_json() {
                     list.groups.iter().try_for_each(|group| output.object(&summary(group)))?;
-                    list.share_groups.iter().try_for_each(|group| output.object(&share::summary(group)))?;
+                    if *share_groups {
+                        list.share_groups.iter().try_for_each(|group| output.object(&share::summary(group)))?;
+                    }
                 } else {
                     let header = ["name", "protocol", "state", "members", "lag", "topics"];
                     output.lines(&(), || split_lines(&table(&header, list.groups.iter().map(row))))?;

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use futures::{StreamExt as _, stream};
-use quorate_client::{Client, ClientError, Partitioner, TopicDetails, TopicOptions, TopicUpdate};
+use quorate_client::{Client, ClientError, Partitioner, Topic, TopicOptions, TopicUpdate};
 use quorate_model::TopicName;
 use quorate_model::limits::MESSAGE_BYTES_CAP;
 use serde_json::json;
@@ -151,12 +151,12 @@ impl Import {
         &self,
         client: &Client,
         topic: &SourceTopic,
-        present: Option<&TopicDetails>,
+        present: Option<&Topic>,
     ) -> Result<Option<&'static str>, ClientError> {
         let mut deferred = if self.finish { topic.deferred.clone() } else { BTreeMap::new() };
         if let Some(present) = present {
             deferred.retain(|name, value| present.kafka_settings.get(name) != Some(value));
-            let is_raised = self.finish && present.topic.max_message_bytes == MESSAGE_BYTES_CAP;
+            let is_raised = self.finish && present.max_message_bytes == MESSAGE_BYTES_CAP;
             let max_message_bytes = Some(topic.final_message_bytes()).filter(|it| is_raised && *it < MESSAGE_BYTES_CAP);
             if deferred.is_empty() && max_message_bytes.is_none() {
                 return Ok(None);
@@ -192,8 +192,8 @@ impl Import {
     }
 }
 
-async fn existing(client: &Client) -> Result<BTreeMap<String, TopicDetails>, ClientError> {
-    Ok(client.topics().describe_all().await?.into_iter().map(|it| (it.topic.name.clone(), it)).collect())
+async fn existing(client: &Client) -> Result<BTreeMap<String, Topic>, ClientError> {
+    Ok(client.topics().list().await?.into_iter().map(|it| (it.name.clone(), it)).collect())
 }
 
 async fn compare(client: &Client, topics: &[SourceTopic], with_deferred: bool, output: Output) -> Result<(), Failure> {

@@ -5,6 +5,7 @@ use crate::output::Output;
 use crate::values::counted;
 use clap::Subcommand;
 use quorate_client::KeyringFile;
+use quorate_model::period::rfc3339_seconds;
 use serde::Serialize;
 use serde_json::json;
 use std::fs::{self, File};
@@ -144,7 +145,7 @@ impl KeyringCommand {
 }
 
 fn now() -> Option<String> {
-    Some(humantime::format_rfc3339_seconds(SystemTime::now()).to_string())
+    Some(rfc3339_seconds(SystemTime::now()))
 }
 
 fn is_current(keyring: &KeyringFile, id: &str) -> bool {

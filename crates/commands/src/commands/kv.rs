@@ -9,6 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{Args, Subcommand};
 use futures::{StreamExt as _, TryStreamExt as _};
 use quorate_client::{Change, Entry, Expected, Store, Watch};
+use quorate_model::period::parse_duration;
 use serde_json::{Value, json};
 
 use super::subscription::details::time_text;
@@ -42,7 +43,7 @@ pub(crate) enum KvCommand {
         #[arg(long, value_name = "SIZE", value_parser = size_up_to::<u64>(VALUE_BYTES_MAX))]
         max_value_bytes: Option<u64>,
         /// For how long a watch may be away and still see every deletion [default: 1d]
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         tombstone_retention: Option<Duration>,
     },
     /// Print a key's value; with `--output json` also its revision. Fails if it has none

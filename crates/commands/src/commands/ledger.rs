@@ -7,14 +7,13 @@ use crate::failure::Failure;
 use crate::output::{Output, print_line};
 use crate::secret_file::SecretFile;
 use crate::terminal::escape_json;
-use crate::text;
+use crate::text_file;
 use crate::values::exact_time;
 use clap::{Args, Subcommand};
 use quorate_archive::Store;
 use quorate_archive::ledger::{self, Audit, Checkpoint, Key, KeyFiles, Proof};
 use serde_json::json;
 use std::fs::{self, File, Permissions};
-use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -185,14 +184,9 @@ fn report(audits: &[Audit], output: Output) -> Result<(), Failure> {
 }
 
 fn read_text(path: &Path) -> Result<String, Failure> {
-    let mut content = String::new();
-    let source = File::open(path).and_then(text::decode);
-    match source.and_then(|source| source.take(FILE_BYTES_MAX + 1).read_to_string(&mut content)) {
-        Ok(bytes) if bytes as u64 <= FILE_BYTES_MAX => Ok(content),
-        Ok(_) => Err(Failure::new(format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20))),
-        Err(error) => Err(Failure::new(error.to_string())),
-    }
-    .map_err(|failure| failure.during(path.display()))
+    let failed = |why: String| Failure::new(why).during(path.display());
+    let file = File::open(path).map_err(|error| failed(error.to_string()))?;
+    text_file::read_from(file, FILE_BYTES_MAX).map_err(failed)
 }
 
 fn read_key(path: &Path) -> Result<Key, Failure> {

@@ -12,6 +12,7 @@ use crate::terminal::notice;
 use crate::values::{counted, position, shown_time, time_ms};
 use clap::{Args, Subcommand};
 use quorate_client::{Client, MessageQuery, Messages, Start};
+use quorate_model::period::parse_duration;
 use serde::Serialize;
 use std::io::{self, BufWriter, Write};
 
@@ -28,7 +29,7 @@ pub(crate) enum MessageCommand {
         #[command(flatten)]
         delivery: Delivery,
         /// Wait up to this long for its end, and fail if it hasn't ended
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         wait: Option<std::time::Duration>,
     },
     /// Keep a subscription from delivering a message, which stays in its topic. Fails if it is running or has ended
@@ -121,8 +122,8 @@ impl MessageCommand {
         let client = cluster.messages();
         match self {
             MessageCommand::Get { message_id } => {
-                let message = client.describe(message_id).await?;
-                messages::write_details(&mut io::stdout(), &message, output.format)
+                let message = client.get(message_id).await?;
+                messages::write_message(&mut io::stdout(), &message, output.format)
             }
             MessageCommand::Status { delivery, wait } => delivery.status(&client, *wait, output).await,
             MessageCommand::Cancel { delivery, even_if_running } => {
@@ -188,10 +189,10 @@ impl List {
         let found = if self.newest_first {
             client.describe_newest(&query, self.count).await?
         } else {
-            client.describe_all(&query, self.count).await?
+            client.list(&query, self.count).await?
         };
         for message in found {
-            messages::write_details(&mut out, &message, output.format)?;
+            messages::write_message(&mut out, &message, output.format)?;
         }
         Ok(out.flush()?)
     }

@@ -12,6 +12,7 @@ use clap::{Subcommand, value_parser};
 use quorate_archive::mirror::{self, Options, Promoted, PromotionOptions, Status};
 use quorate_archive::{SKIP_OFFSETS_MAX, Selection};
 use quorate_model::inventory::{Method, left_out};
+use quorate_model::period::parse_duration;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -119,9 +120,6 @@ fn report_promoted(done: &Promoted, skip_offsets: Option<u64>, output: Output) -
     for topic in &done.unrecorded {
         notice!("warning: the catalog is full; note the end offsets of {topic}, which a failback needs");
     }
-    if done.needs_upgrade {
-        notice!("warning: below feature level 3, topics with a limit on size skip no offsets");
-    }
     for name in &done.stopped {
         notice!("note: subscription {name} is paused or stopped; `quorate subscription get {name}` says why");
     }
@@ -132,7 +130,7 @@ fn report_promoted(done: &Promoted, skip_offsets: Option<u64>, output: Output) -
 }
 
 fn period(text: &str) -> Result<Duration, String> {
-    let period = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let period = parse_duration(text)?;
     if (1..=3_600).contains(&period.as_secs()) { Ok(period) } else { Err("expected 1s to 1h".to_owned()) }
 }
 

@@ -13,6 +13,7 @@ use crate::values::counted;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_client::{Client, ClusterStatus, NodeId, NodeStatus};
+use quorate_model::period::parse_duration;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -35,7 +36,7 @@ pub(crate) enum NodeCommand {
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
         /// Time until the invitation expires
-        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
         valid: Duration,
     },
     /// Move all replicas off a node, and wait until that is done. Works for a node that is down, too

@@ -8,7 +8,7 @@ use crate::values::counted_as;
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use quorate_client::{
-    Client, ClientError, ClusterReport, NodeId, PartitionCondition, PartitionView, Reason, TopicView,
+    Client, ClientError, ClusterStatus, NodeId, PartitionCondition, PartitionView, Reason, TopicView,
 };
 use serde::Serialize;
 use std::time::Duration;
@@ -105,9 +105,9 @@ async fn ls(client: &Client, topic: Option<&str>, time_limit: Duration, output: 
         client.topics().get(topic).await?;
         view = client.cluster().wait_for(time_limit, |view| view.topic(topic).is_some()).await?;
     }
-    let report = client.cluster().report().await?;
+    let status = client.cluster().status().await?;
     let wanted = view.topics.iter().filter(|(name, _)| topic.is_none_or(|topic| topic == *name));
-    let rows: Vec<PartitionRow> = wanted.flat_map(|(name, topic)| PartitionRow::all_of(name, topic, &report)).collect();
+    let rows: Vec<PartitionRow> = wanted.flat_map(|(name, topic)| PartitionRow::all_of(name, topic, &status)).collect();
     output.list(&PartitionRow::HEADER, &rows, PartitionRow::cells)
 }
 
@@ -121,7 +121,7 @@ pub(super) fn listed(nodes: &[NodeId]) -> String {
 }
 
 /// Describes a partition's problems and moves.
-fn conditions(condition: &PartitionCondition, report: &ClusterReport) -> Vec<String> {
+fn conditions(condition: &PartitionCondition, status: &ClusterStatus) -> Vec<String> {
     let key = (condition.topic.clone(), condition.partition);
     let mut words = Vec::new();
     if condition.leader.is_none() {
@@ -139,8 +139,8 @@ fn conditions(condition: &PartitionCondition, report: &ClusterReport) -> Vec<Str
         let verb = if moving.turned_back { "move undone" } else { "moving" };
         words.push(format!("{verb}{from}{to}{behind}"));
     }
-    words.extend(report.percent_copied.get(&key).map(|percent| format!("{percent} % copied")));
-    words.extend(report.differing.get(&key).map(|nodes| format!("differs on node {}", listed(nodes))));
+    words.extend(status.percent_copied.get(&key).map(|percent| format!("{percent} % copied")));
+    words.extend(status.differing.get(&key).map(|nodes| format!("differs on node {}", listed(nodes))));
     words
 }
 
@@ -148,10 +148,10 @@ impl PartitionRow {
     pub(super) const HEADER: [&str; 5] = ["topic", "partition", "leader", "replicas", ""];
 
     /// Returns a row for each partition of a topic.
-    pub(super) fn all_of(name: &str, topic: &TopicView, report: &ClusterReport) -> Vec<PartitionRow> {
+    pub(super) fn all_of(name: &str, topic: &TopicView, status: &ClusterStatus) -> Vec<PartitionRow> {
         let row = |(index, partition): (u32, &PartitionView)| {
             let of_this = |it: &&PartitionCondition| it.topic.as_deref() == Some(name) && it.partition == index;
-            let condition = report.status.conditions.iter().find(of_this);
+            let condition = status.conditions.iter().find(of_this);
             PartitionRow {
                 topic: name.to_owned(),
                 partition: index,
@@ -159,7 +159,7 @@ impl PartitionRow {
                 // agree.
                 leader_node_id: condition.map_or(partition.leadership.node, |it| it.leader).map(NodeId::get),
                 replica_node_ids: partition.replicas.iter().map(|node| node.get()).collect(),
-                conditions: condition.map(|it| conditions(it, report)).unwrap_or_default(),
+                conditions: condition.map(|it| conditions(it, status)).unwrap_or_default(),
             }
         };
         (0..).zip(&topic.partitions).map(row).collect()
@@ -257,12 +257,12 @@ pub(super) async fn wait(
     let mut has_moved = false;
     let bar = if shows_progress() { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
     loop {
-        let report = client.cluster().report().await?;
+        let status = client.cluster().status().await?;
         let of_this = |it: &PartitionCondition| it.topic.as_deref() == topic && it.partition == partition;
-        let found = report.status.conditions.iter().find(|it| of_this(it) && it.moving.is_some()).cloned();
+        let found = status.conditions.iter().find(|it| of_this(it) && it.moving.is_some()).cloned();
         let Some(condition) = found else { return Ok(has_moved) };
         has_moved = true;
-        let words = conditions(&condition, &report).join("; ");
+        let words = conditions(&condition, &status).join("; ");
         bar.set_message(format!("{}: {words}", label(topic, partition)));
         if stall.has_stalled(condition) {
             let name = topic.unwrap_or("the metadata group");

@@ -1,7 +1,5 @@
 //! `quorate read`: prints messages of a topic, without changing any state on the server.
 
-pub(super) mod last;
-
 use crate::connect::Connect;
 use crate::envelope::{OpenOptions, Rejections};
 use crate::failure::Failure;
@@ -10,8 +8,7 @@ use crate::output::{Format, Output};
 use crate::values::position;
 use clap::Args;
 use futures::StreamExt;
-use quorate_client::{DetailsReader, Opener, Start};
-use std::collections::BTreeMap;
+use quorate_client::{Opener, Reader, Start};
 use std::io::{self, BufWriter, Write};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -60,12 +57,8 @@ impl Read {
         let opener = self.envelope.opener()?;
         let client = connect.client()?;
         let mut builder = client.reader(&self.topic).from(start).patience(connect.timeout()).filter(&self.filter);
-        let mut starts: BTreeMap<_, _> = self.partition.iter().map(|partition| (*partition, start)).collect();
-        if let Some(count) = self.last.filter(|_| !self.from_follower) {
-            starts.extend(last::starts(&client, &self.topic, &self.partition, count, connect.timeout()).await?);
-        }
-        for (partition, start) in starts {
-            builder = builder.partition(partition, start);
+        for partition in &self.partition {
+            builder = builder.partition(*partition, start);
         }
         if self.from_follower {
             builder = builder.from_follower();
@@ -73,10 +66,10 @@ impl Read {
         if self.exit {
             builder = builder.stop_at_end();
         }
-        self.print(builder.build().await?.with_details(), opener, output.format).await
+        self.print(builder.build().await?, opener, output.format).await
     }
 
-    async fn print(&self, mut reader: DetailsReader, opener: Option<Opener>, format: Format) -> Result<(), Failure> {
+    async fn print(&self, mut reader: Reader, opener: Option<Opener>, format: Format) -> Result<(), Failure> {
         let mut rejections = Rejections::default();
         let mut out = BufWriter::with_capacity(1 << 16, io::stdout());
         let mut left = self.count.unwrap_or(u64::MAX);
@@ -90,11 +83,11 @@ impl Read {
             };
             match next {
                 None => break,
-                Some(Ok(details)) => match &opener {
-                    None => messages::write_details(&mut out, &details, format)?,
-                    Some(opener) => match opener.open_details(details.clone()).await {
-                        Ok(opened) => messages::write_details(&mut out, &opened, format)?,
-                        Err(error) => rejections.report(&details, &error),
+                Some(Ok(message)) => match &opener {
+                    None => messages::write_message(&mut out, &message, format)?,
+                    Some(opener) => match opener.open(&message).await {
+                        Ok(opened) => messages::write_message(&mut out, &opened, format)?,
+                        Err(error) => rejections.report(&message, &error),
                     },
                 },
                 Some(Err(error)) => {

@@ -1,11 +1,13 @@
 //! `quorate cluster roll`: a rolling restart.
 
+use super::cluster::versions::require_supported;
 use super::node::print_progress;
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::terminal::notice;
 use clap::Args;
 use quorate_client::{Client, ClientError, HealthStatus, NodeId, NodeStatus};
+use quorate_model::period::parse_duration;
 use std::time::{Duration, SystemTime};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
@@ -32,12 +34,13 @@ pub(crate) struct Roll {
     #[arg(long, value_name = "COMMAND")]
     run: String,
     /// Maximum time for each wait: for the command to end, the node to come back, and its replicas to catch up
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
     patience: Duration,
 }
 
 impl Roll {
     pub(crate) async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
+        require_supported(&client.cluster().status().await?)?;
         self.wait_until_complete(client).await?;
         let status = client.cluster().status().await?;
         for listed in &status.nodes {
@@ -81,33 +84,21 @@ impl Roll {
         &self,
         client: &Client,
         restarted: &NodeStatus,
-        before: Option<SystemTime>,
+        before: SystemTime,
     ) -> Result<(), Failure> {
         let node = restarted.node_id;
         let deadline = Instant::now() + self.patience;
-        let mut was_down = false;
 
         loop {
-            // The status requests fail if they go to the node that is restarting.
-            let started = client.cluster().process_starts().await.ok().and_then(|started| started.get(&node).copied());
-            if started.is_some() && started != before {
+            // The request fails if it goes to the node that is restarting.
+            let nodes = client.cluster().status().await.map(|status| status.nodes).unwrap_or_default();
+            if start_time(&nodes, node).is_some_and(|started| started != before) {
                 return Ok(());
             }
 
-            let nodes = client.cluster().status().await.map(|status| status.nodes).unwrap_or_default();
             // A node that restarts on an empty disk may replace itself, and then has a new, higher id.
             if nodes.iter().any(|it| it.node_id > node && it.address == restarted.address && it.answers) {
                 return Ok(());
-            }
-
-            if before.is_none() {
-                // A node of the first release (0.1.0, commit 46d3ce5) doesn't report its start time, so it must be seen
-                // down and then up.
-                match nodes.iter().find(|it| it.node_id == node) {
-                    Some(found) if !found.answers => was_down = true,
-                    Some(_) if was_down => return Ok(()),
-                    _ => {}
-                }
             }
 
             if Instant::now() >= deadline {
@@ -140,16 +131,22 @@ impl Roll {
         Ok(())
     }
 
-    /// Returns the start time of a node's process, or `None` for a node of the first release (0.1.0, commit 46d3ce5),
-    /// which doesn't report it.
-    async fn process_start(&self, client: &Client, node: NodeId) -> Result<Option<SystemTime>, Failure> {
-        if let Some(started) = client.cluster().process_starts().await?.get(&node) {
-            return Ok(Some(*started));
+    /// Returns the start time of a node's process. Waits for a node that is down, because its return must not count as
+    /// the restart.
+    async fn process_start(&self, client: &Client, node: NodeId) -> Result<SystemTime, Failure> {
+        if let Some(started) = start_time(&client.cluster().status().await?.nodes, node) {
+            return Ok(started);
         }
-        // A node that is down reports no start time either, and its return must not count as the restart.
         self.wait_until_complete(client).await?;
-        Ok(client.cluster().process_starts().await?.get(&node).copied())
+        start_time(&client.cluster().status().await?.nodes, node).ok_or_else(|| {
+            Failure::unhealthy(format!("node {node} doesn't respond, or was replaced"))
+                .advise("the remaining nodes weren't restarted; see `quorate cluster status`")
+        })
     }
+}
+
+fn start_time(nodes: &[NodeStatus], id: NodeId) -> Option<SystemTime> {
+    nodes.iter().find(|node| node.node_id == id)?.start_time
 }
 
 /// Fills in `{node}` and `{host}`. A node chooses its own address, so a host that a shell could misread is refused.

@@ -13,7 +13,7 @@ use crate::output::{Output, print_line};
 use crate::removal::{Confirmation, Removal};
 use crate::values::{pair, position};
 use clap::{Args, Subcommand, ValueEnum};
-use quorate_client::{Route, RouteStrategy, Routes, SkipUnhealthy, Start};
+use quorate_client::{Route, RouteStrategy, Routes, Start};
 use serde::Serialize;
 
 #[derive(Debug, Subcommand)]
@@ -176,25 +176,22 @@ impl RouteCommand {
                 if settings.to.is_empty() {
                     return Err(Failure::usage("a route needs a topic to publish to").advise("name one with --to"));
                 }
-                let route = settings.over(Route::new(name, from, [""; 0]));
-                let skip = skipping.over(None);
-                let row = Row::of(routes.with_skip_unhealthy(skip).create(route, *start).await?, skip);
+                let route = Route { skip_unhealthy: skipping.over(None), ..Route::new(name, from, [""; 0]) };
+                let row = Row::of(routes.create(settings.over(route), *start).await?);
                 output
                     .result(&row, || format!("route {} from {} to {} created", row.name, row.from, row.destinations()))
             }
 
             Self::Test(test) => test.run(&routes, output).await,
             Self::Ls => {
-                let rows: Vec<Row> =
-                    routes.describe_all().await?.into_iter().map(|it| Row::of(it.route, it.skip_unhealthy)).collect();
+                let rows: Vec<Row> = routes.list().await?.into_iter().map(Row::of).collect();
                 output.list(&["name", "from", "when", "to", "by"], &rows, |row| {
                     let when = if row.when.is_empty() { "–".to_owned() } else { row.when.clone() };
                     vec![row.name.clone(), row.from.clone(), when, row.destinations(), row.by.name()]
                 })
             }
             Self::Get { name } => {
-                let details = routes.describe(name).await?;
-                let row = Row::of(details.route, details.skip_unhealthy);
+                let row = Row::of(routes.get(name).await?);
                 let shown = RowWithOwners { row, owners: Owners::of(&client.subscriptions(), name).await? };
                 output.lines(&shown, || [shown.row.described(), shown.owners.lines(14)].concat())
             }
@@ -213,10 +210,9 @@ impl RouteCommand {
 impl Update {
     async fn run(&self, routes: Routes, output: Output) -> Result<(), Failure> {
         let Self { name, settings, skipping, always, unchanged, no_dead_letters, no_skip_unhealthy } = self;
-        let details = routes.describe(name).await?;
-        let skip = skipping.over(details.skip_unhealthy).filter(|_| !no_skip_unhealthy);
+        let mut present = routes.get(name).await?;
+        let skip_unhealthy = skipping.over(present.skip_unhealthy).filter(|_| !no_skip_unhealthy);
 
-        let mut present = details.route;
         if *unchanged {
             let Route { name, source, filter, to, strategy, dead_letter_topic, etag, .. } = present;
             present = Route { name, source, filter, to, strategy, dead_letter_topic, etag, ..Route::default() };
@@ -228,7 +224,7 @@ impl Update {
             present.filter.clear();
         }
 
-        let row = Row::of(routes.with_skip_unhealthy(skip).update(settings.over(present)).await?, skip);
+        let row = Row::of(routes.update(settings.over(Route { skip_unhealthy, ..present })).await?);
         output.result(&row, || format!("route {} changed", row.name))
     }
 }
@@ -289,7 +285,7 @@ impl By {
 }
 
 impl Row {
-    fn of(route: Route, skip: Option<SkipUnhealthy>) -> Self {
+    fn of(route: Route) -> Self {
         Self {
             name: route.name,
             from: route.source,
@@ -301,8 +297,8 @@ impl Row {
             key: route.ordering_key,
             data: route.data,
             dead_letters: route.dead_letter_topic,
-            skip_unhealthy: skip.is_some(),
-            max_backlog_age: age_text(skip),
+            skip_unhealthy: route.skip_unhealthy.is_some(),
+            max_backlog_age: age_text(route.skip_unhealthy),
             etag: route.etag,
         }
     }

@@ -12,6 +12,7 @@ use crate::terminal::notice;
 use crate::values::{counted, shown_time};
 use clap::{Args, Subcommand};
 use quorate_client::{Client, SagaFailure, SagaQuery, SagaState, SagaStatus, Sagas};
+use quorate_model::period::parse_duration;
 use serde::Serialize;
 
 #[derive(Debug, Subcommand)]
@@ -57,7 +58,7 @@ pub(crate) struct Selection {
     /// Name of the bus
     bus: String,
     /// Only sagas that changed within this time, such as 1h; older states aren't read
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     since: Option<Duration>,
 }
 
@@ -73,7 +74,7 @@ pub(crate) struct List {
     #[arg(long)]
     stuck: bool,
     /// Only those that haven't ended and haven't changed for this time, such as 5m
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     idle: Option<Duration>,
 }
 

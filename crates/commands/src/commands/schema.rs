@@ -265,9 +265,9 @@ pub(crate) fn compatibility_text(compatibility: SchemaCompatibility) -> &'static
 
 async fn list(client: &Client, output: Output) -> Result<(), Failure> {
     let schemas = client.schemas().list().await?;
-    let topics = client.topics().describe_all().await?;
+    let topics = client.topics().list().await?;
     let mut users = std::collections::BTreeMap::<_, Vec<_>>::new();
-    for (schema, topic) in topics.iter().filter_map(|it| Some((&it.schema.as_ref()?.name, &it.topic.name))) {
+    for (schema, topic) in topics.iter().filter_map(|it| Some((&it.schema.as_ref()?.name, &it.name))) {
         users.entry(schema).or_default().push(topic.as_str());
     }
     let rows = schemas.iter().map(|it| SchemaRow {

@@ -82,8 +82,8 @@ impl StreamCommand {
             Self::Version { .. } => streams.last(key).await?.1,
             Self::Read { after, .. } => {
                 let mut out = BufWriter::new(io::stdout());
-                let write = |event| messages::write_details(&mut out, &event, output.format);
-                streams.for_each_with_details(key, *after, write).await?;
+                let write = |event| messages::write_message(&mut out, &event, output.format);
+                streams.for_each(key, *after, write).await?;
                 return Ok(out.flush()?);
             }
         };

@@ -120,7 +120,7 @@ impl Subscribe {
         };
 
         taken.printed.into_iter().chain(taken.kept).for_each(Delivery::release);
-        let closed = subscriber.try_close(CLOSE_TIMEOUT.min(connect.timeout())).await;
+        let closed = subscriber.close(CLOSE_TIMEOUT.min(connect.timeout())).await.into_result();
         ended?;
         match closed {
             Err(error) if taken.has_acknowledged => {

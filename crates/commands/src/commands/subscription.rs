@@ -27,6 +27,7 @@ use quorate_client::{
     Client, DeadLetterPolicy, DeliveryControls, Reason, RetryPolicy, Start, SubscriptionSpec, SubscriptionUpdate,
     Subscriptions,
 };
+use quorate_model::period::parse_duration;
 use row::{Row, describe, report};
 use serde::Serialize;
 use start::{FirstMessage, check_unhandled, first_message};
@@ -157,7 +158,7 @@ pub(crate) struct Update {
 #[derive(Debug, Args)]
 struct Settings {
     /// Time to acknowledge a message before it is redelivered, from 1s to 12h
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ack_deadline: Option<Duration>,
     /// Backoff between delivery attempts: immediate, fixed:5s, linear:1s+2s..1m, exponential:1s..10m or list:1s,5s,30s
     #[arg(long, value_name = "POLICY", value_parser = retry::policy)]
@@ -213,15 +214,15 @@ impl SubscriptionCommand {
 }
 
 async fn get(subscriptions: &Subscriptions, name: &str, rate: bool, output: Output) -> Result<(), Failure> {
-    let (details, rate) = status::fetch(subscriptions, name, rate).await?;
+    let (subscription, rate) = status::fetch(subscriptions, name, rate).await?;
     let shown = RowWithStatus {
-        row: Row::of(&details.subscription),
-        details: details::Details::of(&details),
+        row: Row::of(&subscription),
+        details: details::Details::of(&subscription),
         owners: owners::Owners::of(subscriptions, name).await?,
-        status: status::Status::of(&details, rate),
+        status: status::Status::of(&subscription, rate),
     };
     output.lines(&shown, || {
-        let settings = [describe(&details.subscription), shown.owners.lines(14), shown.details.lines(&details)];
+        let settings = [describe(&subscription), shown.owners.lines(14), shown.details.lines(&subscription)];
         [settings.concat(), split_lines(&shown.status.text())].concat()
     })
 }
@@ -235,7 +236,7 @@ impl Create {
             check_unhandled(client, &self.topic).await?;
         }
         if self.from.is_none() {
-            match client.topics().describe(&self.topic).await {
+            match client.topics().get(&self.topic).await {
                 Ok(topic) => spec.start = topic.queue.then_some(Start::Earliest),
                 Err(error) if error.retryable() => return Err(error.into()),
                 // The look-up only finds out whether the topic is a queue. The creation reports a missing topic itself,
@@ -246,13 +247,11 @@ impl Create {
         let subscriptions = controls::changing(client.subscriptions(), &none, &wanted).starting_paused(self.paused);
         if !self.if_missing {
             let subscription = subscriptions.create(spec).await?;
-            dead_letters::warn_of_policy(client, &subscription).await;
             return report(&subscription, "created", output);
         }
         let existing = missing_is_none(subscriptions.get(&self.name).await, Reason::SubscriptionNotFound)?;
         // Fails if the existing subscription belongs to another topic.
         let subscription = subscriptions.create_if_missing(spec).await?;
-        dead_letters::warn_of_policy(client, &subscription).await;
         report(&subscription, if existing.is_some() { "exists already" } else { "created" }, output)
     }
 
@@ -285,10 +284,6 @@ impl Update {
         };
         let subscriptions = self.with_controls(subscriptions).await?;
         let changed = subscriptions.update(&self.name, self.change(present.as_ref())?).await?;
-
-        if self.settings.dead_letter_topic.is_some() {
-            dead_letters::warn_of_policy(client, &changed).await;
-        }
         report(&changed, "changed", output)
     }
 
@@ -324,7 +319,7 @@ impl Update {
         if !self.names_controls() {
             return Ok(subscriptions);
         }
-        let old = subscriptions.describe(&self.name).await?.controls;
+        let old = subscriptions.get(&self.name).await?.controls;
         let mut new = self.controls.over(&old).map_err(Failure::usage)?;
         new.circuit_breaker.take_if(|_| self.no_breaker);
         new.push.take_if(|_| self.no_push);

@@ -19,7 +19,7 @@ use crate::terminal::notice;
 use crate::values::counted;
 use clap::{Args, Subcommand};
 use quorate_client::{
-    Client, PartitionStatus, Partitioner, Reason, Topic, TopicDetails, TopicOptions, TopicSpec, TopicUpdate, Topics,
+    Client, PartitionStatus, Partitioner, Reason, Topic, TopicOptions, TopicSpec, TopicUpdate, Topics,
 };
 use quorate_model::period::duration_text;
 use serde::{Serialize, Serializer};
@@ -108,24 +108,24 @@ impl TopicCommand {
             TopicCommand::Create(create) => create.run(topics, output).await,
             TopicCommand::Compact(compact) => compact.run(&topics, output).await,
             TopicCommand::Ls => {
-                let row = |it: &TopicDetails| TopicRow { cleanup: CleanupRow::of(it), ..TopicRow::of(&it.topic) };
-                let rows: Vec<TopicRow> = topics.describe_all().await?.iter().map(row).collect();
+                let row = |topic: &Topic| TopicRow { cleanup: CleanupRow::of(topic), ..TopicRow::of(topic) };
+                let rows: Vec<TopicRow> = topics.list().await?.iter().map(row).collect();
                 output.list(&["name", "partitions", "replicas", "retention", "max message"], &rows, TopicRow::cells)
             }
             TopicCommand::Get { name } => {
-                let details = topics.describe(name).await?;
+                let topic = topics.get(name).await?;
                 let readers = if output.is_json() { Vec::new() } else { readers::lines(&client, name).await };
-                output.lines(&TopicRow::detailed(&details), || describe(&details, readers))
+                output.lines(&TopicRow::detailed(&topic), || describe(&topic, readers))
             }
             TopicCommand::Update(update) => update.run(&client, output).await,
 
             TopicCommand::Delete { name, confirmation } => {
                 confirmation.ask(&client, &[Removal::Topic(name)]).await?;
                 // The schedules are listed first, to name those that are deleted with the topic. An error is ignored,
-                // because older nodes have no schedules.
+                // because the deletion doesn't depend on the list.
                 let schedules = client.schedules().list(Some(name)).await.unwrap_or_default();
                 let schedules = schedules.into_iter().map(|it| it.spec.name).collect();
-                let deleted = topics.delete_and_list(name).await?;
+                let deleted = topics.delete(name).await?;
                 let kinds =
                     [("subscription", deleted.subscriptions), ("route", deleted.routes), ("schedule", schedules)];
                 let mut lines =
@@ -149,8 +149,7 @@ impl Create {
     }
 
     pub(super) async fn run(&self, topics: Topics, output: Output) -> Result<(), Failure> {
-        let (spec, options) =
-            self.settings.creation(&self.name, self.keyed, self.partitioner).map_err(Failure::usage)?;
+        let (spec, options) = self.settings.creation(&self.name, self.partitioner).map_err(Failure::usage)?;
         let topics = topics.with_options(options);
         if self.if_missing && missing_is_none(topics.get(&self.name).await, Reason::TopicNotFound)?.is_some() {
             return self.existing(&topics, spec, output).await;
@@ -183,7 +182,7 @@ impl Create {
         // that the user is warned if the existing topic is compacted.
         let asked =
             if self.settings.compact == Some(false) { topics.clone().with_compaction(None) } else { topics.clone() };
-        for warning in asked.kind_warnings(&topics.describe(&self.name).await?) {
+        for warning in asked.kind_warnings(&topic) {
             notice!("warning: {warning}");
         }
         report(&topic, "exists already", output)
@@ -193,7 +192,7 @@ impl Create {
 impl Update {
     async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
         let topics = client.topics();
-        let old = topics.describe(&self.name).await?;
+        let old = topics.get(&self.name).await?;
         if self.settings == Settings::default() {
             return Err(Failure::usage("nothing to change").advise("`quorate topic update --help` lists what can be"));
         }
@@ -202,20 +201,11 @@ impl Update {
         self.confirmation.ask(client, removal.as_slice()).await?;
         let update = TopicUpdate { etag: self.etag.clone(), ..update };
 
-        let changes_details = options.queue.is_some()
-            || options.acknowledged_retention.is_some()
-            || options.unhandled.is_some()
-            || options.compaction.is_some()
-            || options.local_retention.is_some()
-            || !options.kafka_settings.is_empty();
         // The broker would take an update without any field for an update of all fields, so none is sent.
         let is_empty = update == TopicUpdate { etag: self.etag.clone(), ..TopicUpdate::default() }
             && options == TopicOptions::default();
-        let topic = if is_empty {
-            old.topic.clone()
-        } else {
-            topics.clone().with_options(options).update(&self.name, update).await?
-        };
+        let topic =
+            if is_empty { old.clone() } else { topics.with_options(options).update(&self.name, update).await? };
 
         if self.settings.replication_factor == Some(2) {
             notice!("warning: {}", quorate_model::diagnosis::TWO_REPLICAS_WARNING);
@@ -225,16 +215,10 @@ impl Update {
             let age = duration_text(age);
             notice!("warning: a key's last message is still deleted after {age}; `--retention forever` keeps it");
         }
-        if self.settings.compact == Some(true) {
-            super::subscription::dead_letters::warn_of_compacted_topic(client, &self.name).await;
-        }
 
         report(&topic, "changed", output)?;
-        let mut new = if changes_details { topics.describe(&self.name).await? } else { old.clone() };
-        new.topic = topic;
-        new.deduplication_window = self.settings.deduplication_window.unwrap_or(old.deduplication_window);
         let shown = |value: String| if value.is_empty() { "none".to_owned() } else { value };
-        let changes = settings::texts(&old).into_iter().zip(settings::texts(&new));
+        let changes = settings::texts(&old).into_iter().zip(settings::texts(&topic));
         let mut changes = changes.filter(|(old, new)| old != new && !output.is_json());
         changes
             .try_for_each(|((name, old), (_, new))| print_line(&format!("  {name}: {} -> {}", shown(old), shown(new))))
@@ -338,16 +322,16 @@ impl TopicRow {
         }
     }
 
-    fn detailed(details: &TopicDetails) -> TopicRow {
-        let window = duration_text(details.deduplication_window);
-        let [create_time, update_time] = [details.create_time, details.update_time].map(|time| time.map(time_text));
-        let kafka_settings = details.kafka_settings.clone();
-        let mut row = TopicRow::of(&details.topic);
-        row.cleanup = CleanupRow::of(details);
-        row.schema = details.schema.as_ref().map(TopicSchemaRow::of);
-        row.ineffective_kafka_settings.clone_from(&details.ineffective_kafka_settings);
+    fn detailed(topic: &Topic) -> TopicRow {
+        let window = duration_text(topic.deduplication_window);
+        let [create_time, update_time] = [topic.create_time, topic.update_time].map(|time| time.map(time_text));
+        let kafka_settings = topic.kafka_settings.clone();
+        let mut row = TopicRow::of(topic);
+        row.cleanup = CleanupRow::of(topic);
+        row.schema = topic.schema.as_ref().map(TopicSchemaRow::of);
+        row.ineffective_kafka_settings.clone_from(&topic.ineffective_kafka_settings);
         for partition in &mut row.partition_status {
-            partition.cleanup = details.cleanup.get(&partition.partition).map(PartitionCleanupRow::of);
+            partition.cleanup = topic.cleanup.get(&partition.partition).map(PartitionCleanupRow::of);
         }
         TopicRow { kafka_settings, deduplication_window: Some(window), create_time, update_time, ..row }
     }
@@ -419,8 +403,8 @@ fn report(topic: &Topic, done: &str, output: Output) -> Result<(), Failure> {
     })
 }
 
-fn describe(details: &TopicDetails, readers: Vec<String>) -> Vec<String> {
-    let row = TopicRow::detailed(details);
+fn describe(topic: &Topic, readers: Vec<String>) -> Vec<String> {
+    let row = TopicRow::detailed(topic);
     let labels: Vec<String> = row.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let facts = [
         format!("topic        {} (id {}){}", row.name, row.topic_id, if row.keyed { ", keyed" } else { "" }),
@@ -454,7 +438,7 @@ fn describe(details: &TopicDetails, readers: Vec<String>) -> Vec<String> {
         readers,
         vec![String::new()],
         split_lines(&partitions),
-        cleanup::status_lines(details),
+        cleanup::status_lines(topic),
     ]
     .concat()
 }

@@ -8,6 +8,7 @@ use crate::values::{counted, counted_as};
 use clap::Args;
 use jiff::ZonedDateTime;
 use quorate_client::{Client, MessageId, SubscriptionTrace, Trace, TraceCopy, TraceEvent};
+use quorate_model::period::{parse_duration, rfc3339_millis};
 use quorate_model::{Offset, PartitionId, TopicId};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, VecDeque};
@@ -23,7 +24,7 @@ pub(crate) struct TraceMessage {
     #[arg(value_name = "PARTITION@OFFSET", value_parser = place)]
     place: Option<(u32, u64)>,
     /// Maximum time to search the log, up to 25s
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
     search: Duration,
     /// Maximum number of copies to trace as well: messages that routes, transactions and dead letters made of this one
     #[arg(long, value_name = "COUNT", default_value_t = 20, value_parser = clap::value_parser!(u16).range(..=1_000))]
@@ -87,7 +88,7 @@ fn take(followed: &mut Followed, copy: &TraceCopy) -> Option<Trace> {
 
 fn object(trace: &Trace, followed: &mut Followed) -> Value {
     let event = |it: &TraceEvent| {
-        let time = it.time.map(|time| humantime::format_rfc3339_millis(time).to_string());
+        let time = it.time.map(rfc3339_millis);
         json!({ "kind": it.kind, "time": time, "detail": it.detail })
     };
     let events = |all: &[TraceEvent]| Value::from_iter(all.iter().map(event));

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Cause, Client};
+use quorate_client::Client;
 use quorate_model::diagnosis::Rule;
 
 use crate::terminal::notice;
@@ -20,8 +20,6 @@ pub(super) async fn note_missing_owners(client: &Client) {
                 notice!("note: {}; {}", found.cause, found.remedy);
             }
         }
-        // Nodes of 0.1.0 lack the RPC `Diagnose`.
-        Err(error) if matches!(error.cause(), Cause::Unrecognised { .. }) => {}
         Err(error) => notice!("warning: couldn't look for missing owners, so run `quorate diagnose`: {error}"),
     }
 }

@@ -1,9 +1,9 @@
 //! `quorate access report`: the requests that were denied, or would be denied in a closed cluster.
 
 use quorate_client::{Access, Refusal};
+use quorate_model::period::rfc3339_seconds;
 use serde::Serialize;
 
-use super::time_to_the_second;
 use crate::failure::Failure;
 use crate::output::Output;
 
@@ -24,7 +24,7 @@ struct UnavailableRow {
 }
 
 pub(super) async fn show(access: &Access, output: Output) -> Result<(), Failure> {
-    let report = access.refusal_report().await?;
+    let report = access.refusals().await?;
     let rows: Vec<RefusalRow> = report.refusals.into_iter().map(RefusalRow::from).collect();
     output.list(&["caller", "lacks", "on", "address", "times", "last"], &rows, RefusalRow::cells)?;
     if report.unavailable_nodes.is_empty() {
@@ -41,7 +41,7 @@ pub(super) async fn show(access: &Access, output: Output) -> Result<(), Failure>
 impl From<Refusal> for RefusalRow {
     fn from(refusal: Refusal) -> RefusalRow {
         let Refusal { caller, permission, name, address, count, last } = refusal;
-        RefusalRow { caller, permission, name, address, count, last: time_to_the_second(last) }
+        RefusalRow { caller, permission, name, address, count, last: rfc3339_seconds(last) }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Reads a file of resources, and checks what can be checked without a cluster.
 
 use std::collections::BTreeSet;
+use std::io::Read;
 use std::path::Path;
 
 use quorate_model::{SubscriptionName, TopicName};
@@ -37,24 +38,18 @@ impl Resources {
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
         let source = if path == Path::new("-") { "standard input".into() } else { path.to_string_lossy() };
         let failed = |why: String| Failure::new(format!("{source}: {why}"));
-        let bytes = crate::text_file::read_bytes(path, FILE_BYTES_MAX).map_err(|error| failed(error.to_string()))?;
-        let resources = Self::parse(&bytes).and_then(|mut resources| {
+        let file = crate::text_file::open(path).map_err(|error| failed(error.to_string()))?;
+        let resources = Self::parse(file).and_then(|mut resources| {
             let directory = path.parent().unwrap_or(path);
             resources.schemas.iter_mut().try_for_each(|schema| schema.read(directory)).map(|()| resources)
         });
         resources.map_err(|why| failed(why).advise("nothing was changed; see `quorate apply --help`"))
     }
 
-    pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        if bytes.len() as u64 > FILE_BYTES_MAX {
-            return Err(format!("the file is larger than the limit of {} MiB", FILE_BYTES_MAX >> 20));
-        }
-        let line_at = |offset: usize| 1 + bytes.iter().take(offset).filter(|byte| **byte == b'\n').count();
-        let text = str::from_utf8(bytes).map_err(|error| {
-            let line = line_at(error.valid_up_to());
-            format!("line {line} has a character that isn't UTF-8; save the file with the encoding UTF-8")
-        })?;
-        let resources: Self = toml::from_str(text).map_err(|error| {
+    pub(super) fn parse(file: impl Read) -> Result<Self, String> {
+        let text = crate::text_file::read_from(file, FILE_BYTES_MAX)?;
+        let line_at = |offset: usize| 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+        let resources: Self = toml::from_str(&text).map_err(|error| {
             let line = line_at(error.span().map_or(0, |span| span.start));
             let quoted: String = text.lines().nth(line - 1).unwrap_or_default().trim().chars().take(100).collect();
             let hint = match quoted.as_str() {

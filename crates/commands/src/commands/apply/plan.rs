@@ -5,9 +5,8 @@ use std::fmt::Display;
 
 use futures::future::join_all;
 use quorate_client::{
-    Client, ClientError, DeliveryControls, Reason, Route, RouteDetails, ScheduleSpec, Schema, SkipUnhealthy, Start,
-    Subscription, SubscriptionSpec, SubscriptionUpdate, TopicDetails, TopicOptions, TopicSchema, TopicSpec,
-    TopicUpdate,
+    Client, ClientError, DeliveryControls, Reason, Route, ScheduleSpec, Schema, Start, Subscription, SubscriptionSpec,
+    SubscriptionUpdate, Topic, TopicOptions, TopicSchema, TopicSpec, TopicUpdate,
 };
 use quorate_model::access::Pattern;
 use quorate_model::names::{SAGAS_SUFFIX, is_managed_subscription, is_managed_topic};
@@ -30,12 +29,11 @@ pub(super) type Settings = Vec<(&'static str, String)>;
 /// The resources in the cluster that the caller can see, by name, and the cluster's verdict on the declared schemas and
 /// schedules.
 pub(super) struct Existing {
-    topics: BTreeMap<String, TopicDetails>,
+    topics: BTreeMap<String, Topic>,
     /// The subscriptions, including the one behind each route.
     subscriptions: BTreeMap<String, Subscription>,
-    controls: BTreeMap<String, DeliveryControls>,
-    routes: BTreeMap<String, RouteDetails>,
-    /// The schemas. They are listed only if the file uses any, because older nodes have no schemas.
+    routes: BTreeMap<String, Route>,
+    /// The schemas. They are listed only if the file uses any.
     schemas: BTreeMap<String, Schema>,
     /// For each declared schema, in the file's order: what putting it would do, or why the cluster refuses it.
     definitions: Vec<Result<quorate_client::PutSchema, String>>,
@@ -81,8 +79,8 @@ pub(super) enum Operation {
         old: DeliveryControls,
         new: DeliveryControls,
     },
-    CreateRoute(Route, Option<Start>, Option<SkipUnhealthy>),
-    UpdateRoute(Route, Option<SkipUnhealthy>),
+    CreateRoute(Route, Option<Start>),
+    UpdateRoute(Route),
     /// Deletes a subscription, or a route, which is a kind of subscription.
     DeleteSubscription,
     PutSchedule {
@@ -97,8 +95,8 @@ impl Existing {
         let topics = client.topics();
         let subscriptions = client.subscriptions();
         let routes = client.routes();
-        let topics = topics.describe_all().await?.into_iter().map(|it| (it.topic.name.clone(), it)).collect();
-        let subscriptions = subscriptions.describe_all().await?;
+        let topics = topics.list().await?.into_iter().map(|it| (it.name.clone(), it)).collect();
+        let subscriptions = subscriptions.list().await?;
 
         let uses_schemas = !declared.schemas.is_empty() || declared.topics.iter().any(|it| it.schema.is_some());
         let schemas = if uses_schemas { client.schemas().list().await? } else { Vec::new() };
@@ -108,14 +106,8 @@ impl Existing {
             definitions.push(checked.map_err(|error| Failure::from(error).during(format!("schema {}", schema.name)))?);
         }
 
-        let schedules = match client.schedules().list(None).await {
-            // Nodes before 0.4.0 have no schedules.
-            Err(error) if error.is(Reason::NotYetSupported) => match declared.schedules.first() {
-                Some(schedule) => return Err(Failure::from(error).during(format!("schedule {}", schedule.name))),
-                None => BTreeMap::new(),
-            },
-            listed => listed?.into_iter().map(|it| (it.spec.name.clone(), it.spec)).collect(),
-        };
+        let schedules = client.schedules().list(None).await?;
+        let schedules = BTreeMap::from_iter(schedules.into_iter().map(|it| (it.spec.name.clone(), it.spec)));
         let mut wanted_schedules = Vec::new();
         for batch in declared.schedules.chunks(SCHEDULES_AT_ONCE) {
             let checks = batch.iter().map(|schedule| schedule.check(client, schedules.get(&schedule.name)));
@@ -129,19 +121,15 @@ impl Existing {
             wanted_schedules,
             schemas: schemas.into_iter().map(|it| (it.name.clone(), it)).collect(),
             definitions,
-            controls: subscriptions.iter().map(|it| (it.subscription.name.clone(), it.controls.clone())).collect(),
             topics,
-            subscriptions: subscriptions
-                .into_iter()
-                .map(|it| (it.subscription.name.clone(), it.subscription))
-                .collect(),
-            routes: routes.describe_all().await?.into_iter().map(|it| (it.route.name.clone(), it)).collect(),
+            subscriptions: subscriptions.into_iter().map(|it| (it.name.clone(), it)).collect(),
+            routes: routes.list().await?.into_iter().map(|it| (it.name.clone(), it)).collect(),
         })
     }
 
     /// The topics that an existing subscription or route reads or publishes to.
     fn topics_of<'a>(&'a self, subscription: &'a Subscription) -> impl Iterator<Item = &'a String> {
-        let destinations = self.routes.get(&subscription.name).into_iter().flat_map(|it| &it.route.to);
+        let destinations = self.routes.get(&subscription.name).into_iter().flat_map(|it| &it.to);
         let dead_letters = subscription.dead_letter_policy.as_ref().map(|policy| &policy.topic);
         [&subscription.topic].into_iter().chain(dead_letters).chain(destinations.map(|(topic, _)| topic))
     }
@@ -210,7 +198,7 @@ impl<'a> Draft<'a> {
             self.used.extend(subscription.topics(old).into_iter().map(|topic| (topic, name)));
             let step = match old {
                 Some(_) if existing.routes.contains_key(name) => Err("a route has this name".to_owned()),
-                Some(old) => subscription.update(old, existing.controls.get(name).cloned().unwrap_or_default()),
+                Some(old) => subscription.update(old, old.controls.clone()),
                 None => subscription.create().map(Some),
             };
             self.add("subscription", name, step);
@@ -221,7 +209,7 @@ impl<'a> Draft<'a> {
         for route in &declared.routes {
             let name = &route.name;
             let old = existing.routes.get(&route.name);
-            self.used.extend(route.topics(old.map(|old| &old.route)).into_iter().map(|topic| (topic, name)));
+            self.used.extend(route.topics(old).into_iter().map(|topic| (topic, name)));
             let step = match old {
                 Some(old) => route.update(old),
                 None if existing.subscriptions.contains_key(name) => Err("a subscription has this name".to_owned()),
@@ -310,9 +298,8 @@ fn deletions<'a>(
 
     // The topics that the product manages are never pruned. A topic of sagas is always keyed, so one that isn't keyed
     // is a user's topic with a similar name.
-    let is_own = |name: &str| {
-        is_managed_topic(name) && (!name.ends_with(SAGAS_SUFFIX) || existing.topics[name].topic.is_keyed())
-    };
+    let is_own =
+        |name: &str| is_managed_topic(name) && (!name.ends_with(SAGAS_SUFFIX) || existing.topics[name].is_keyed());
     for name in existing.topics.keys().filter(|name| is_selected(name) && !topics.contains(name) && !is_own(name)) {
         if let Some(user) = used.get(name) {
             return Err(format!("--prune would delete topic {name}, which {user} uses; add the topic to the file"));
@@ -396,7 +383,9 @@ impl Step {
             }
             Operation::PutSchema(schema) => schema.put(client).await,
             Operation::SetTopicSchema(schema) => client.schemas().set_for_topic(name, schema.clone()).await.map(drop),
-            Operation::DeleteTopic => topics.delete(name).await.or_else(|error| is_gone(error, Reason::TopicNotFound)),
+            Operation::DeleteTopic => {
+                topics.delete(name).await.map(drop).or_else(|error| is_gone(error, Reason::TopicNotFound))
+            }
             Operation::CreateSubscription(spec, controls) => {
                 let subscriptions = changing(subscriptions, &DeliveryControls::default(), controls);
                 subscriptions.starting_paused(controls.paused).create(spec.clone()).await.map(drop)
@@ -409,12 +398,8 @@ impl Step {
                     _ => Ok(()),
                 }
             }
-            Operation::CreateRoute(route, start, skip) => {
-                client.routes().with_skip_unhealthy(*skip).create(route.clone(), *start).await.map(drop)
-            }
-            Operation::UpdateRoute(route, skip) => {
-                client.routes().with_skip_unhealthy(*skip).update(route.clone()).await.map(drop)
-            }
+            Operation::CreateRoute(route, start) => client.routes().create(route.clone(), *start).await.map(drop),
+            Operation::UpdateRoute(route) => client.routes().update(route.clone()).await.map(drop),
             Operation::PutSchedule { spec, was_paused } => schedules::put(client, spec, *was_paused).await,
             Operation::DeleteSchedule => {
                 client.schedules().delete(name).await.or_else(|error| is_gone(error, Reason::ResourceNotFound))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_client::{Route, RouteDetails, SkipUnhealthy};
+use quorate_client::{Route, SkipUnhealthy};
 use serde::Deserialize;
 
 use super::plan::{Operation, Settings, Step, unchangeable};
@@ -39,17 +39,14 @@ impl DeclaredRoute {
 
     pub(super) fn create(&self) -> Result<Step, String> {
         let start = self.start.as_ref().map(|start| start.0);
-        let skip = self.skip_over(None)?;
-        Ok(Step::create("route", &self.name, Operation::CreateRoute(self.over(&Route::default()), start, skip)))
+        let route = Route { skip_unhealthy: self.skip_over(None)?, ..self.over(&Route::default()) };
+        Ok(Step::create("route", &self.name, Operation::CreateRoute(route, start)))
     }
 
-    pub(super) fn update(&self, old: &RouteDetails) -> Result<Option<Step>, String> {
-        unchangeable("from", &old.route.source, &self.from)?;
-        let new = self.over(&old.route);
-        let skip = self.skip_over(old.skip_unhealthy)?;
-        let before = settings(&old.route, old.skip_unhealthy);
-        let after = settings(&new, skip);
-        Ok(Step::update("route", &self.name, before, after, Operation::UpdateRoute(new, skip)))
+    pub(super) fn update(&self, old: &Route) -> Result<Option<Step>, String> {
+        unchangeable("from", &old.source, &self.from)?;
+        let new = Route { skip_unhealthy: self.skip_over(old.skip_unhealthy)?, ..self.over(old) };
+        Ok(Step::update("route", &self.name, settings(old), settings(&new), Operation::UpdateRoute(new)))
     }
 
     /// Applies the file's keys about skipping unhealthy topics to the route's `old` setting.
@@ -61,7 +58,7 @@ impl DeclaredRoute {
         }
     }
 
-    /// Applies the file's keys to the `old` route. A key that is left out keeps its value.
+    /// Applies the file's other keys to the `old` route. A key that is left out keeps its value.
     fn over(&self, old: &Route) -> Route {
         Route {
             name: self.name.clone(),
@@ -74,12 +71,13 @@ impl DeclaredRoute {
             ordering_key: self.key.as_ref().unwrap_or(&old.ordering_key).clone(),
             data: self.data.as_ref().unwrap_or(&old.data).clone(),
             dead_letter_topic: self.dead_letters.as_deref().or(old.dead_letter_topic.as_deref()).and_then(unless_empty),
+            skip_unhealthy: old.skip_unhealthy,
             etag: old.etag.clone(),
         }
     }
 }
 
-fn settings(route: &Route, skip: Option<SkipUnhealthy>) -> Settings {
+fn settings(route: &Route) -> Settings {
     let weighted =
         |(topic, weight): &(String, u32)| if *weight == 1 { topic.clone() } else { format!("{topic}={weight}") };
     // The order of the removed attributes has no meaning, so another order must not count as a change.
@@ -95,7 +93,7 @@ fn settings(route: &Route, skip: Option<SkipUnhealthy>) -> Settings {
         ("key", route.ordering_key.clone()),
         ("data", route.data.clone()),
         ("dead_letters", route.dead_letter_topic.clone().unwrap_or_default()),
-        ("skip_unhealthy", skip.is_some().to_string()),
-        ("max_backlog_age", age_text(skip).unwrap_or_default()),
+        ("skip_unhealthy", route.skip_unhealthy.is_some().to_string()),
+        ("max_backlog_age", age_text(route.skip_unhealthy).unwrap_or_default()),
     ]
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
-use quorate_client::{Partitioner, SchemaEncoding, SchemaType, TopicDetails, TopicId, TopicSchema, TopicUpdate};
+use quorate_client::{Partitioner, SchemaEncoding, SchemaType, Topic, TopicId, TopicSchema, TopicUpdate};
 use serde::Deserialize;
 
 use super::plan::{Operation, Step, changed, unchangeable};
@@ -46,23 +46,22 @@ pub(super) struct DeclaredTopic {
 impl DeclaredTopic {
     pub(super) fn create(&self) -> Result<Step, String> {
         let keyed = self.keyed == Some(true);
-        let (spec, options) = self.given().creation(&self.name, keyed, self.partitioner.unwrap_or_default())?;
+        let (spec, options) = self.given().creation(&self.name, self.partitioner.unwrap_or_default())?;
         Ok(Step::create("topic", &self.name, Operation::CreateTopic { spec, keyed, options }))
     }
 
-    pub(super) fn update(&self, old: &TopicDetails) -> Result<Option<Step>, String> {
-        let topic = &old.topic;
-        unchangeable("keyed", &topic.is_keyed(), &self.keyed.unwrap_or(topic.is_keyed()))?;
-        unchangeable("partitioner", &topic.partitioner(), &self.partitioner.unwrap_or(topic.partitioner()))?;
+    pub(super) fn update(&self, old: &Topic) -> Result<Option<Step>, String> {
+        unchangeable("keyed", &old.is_keyed(), &self.keyed.unwrap_or(old.is_keyed()))?;
+        unchangeable("partitioner", &old.partitioner(), &self.partitioner.unwrap_or(old.partitioner()))?;
         let (given, mut options) = self.given().update(old)?;
         let mut new = old.clone();
         let update = TopicUpdate {
-            partitions: changed(&mut new.topic.partitions, given.partitions),
-            replication_factor: changed(&mut new.topic.replication_factor, given.replication_factor),
-            retention: changed(&mut new.topic.retention, given.retention),
-            max_message_bytes: changed(&mut new.topic.max_message_bytes, given.max_message_bytes),
-            labels: changed(&mut new.topic.labels, given.labels),
-            etag: Some(topic.etag.clone()),
+            partitions: changed(&mut new.partitions, given.partitions),
+            replication_factor: changed(&mut new.replication_factor, given.replication_factor),
+            retention: changed(&mut new.retention, given.retention),
+            max_message_bytes: changed(&mut new.max_message_bytes, given.max_message_bytes),
+            labels: changed(&mut new.labels, given.labels),
+            etag: Some(old.etag.clone()),
         };
         options.deduplication_window = changed(&mut new.deduplication_window, options.deduplication_window);
         options.local_retention = changed(&mut new.local_retention, options.local_retention);
@@ -73,9 +72,9 @@ impl DeclaredTopic {
             .or(options.compaction.filter(|_| update.retention.is_some()));
         options.kafka_settings.retain(|name, value| old.kafka_settings.get(name).map_or("", String::as_str) != value);
         new.kafka_settings.extend(options.kafka_settings.clone());
-        let present = topic.partitions;
-        let asked = new.topic.partitions;
-        if TopicId::new(topic.topic_id).has_fixed_placement() {
+        let present = old.partitions;
+        let asked = new.partitions;
+        if TopicId::new(old.topic_id).has_fixed_placement() {
             unchangeable("partitions", &present, &asked)?;
         } else if asked < present {
             return Err(format!("partitions is {asked}, but it has {present} and can only grow"));

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use quorate_client::{PushFormat, RetryPolicy, Start};
+use quorate_model::period::parse_duration;
 use serde::de::{Deserialize, Deserializer, Error, Visitor};
 
 use crate::commands::route::{By, destination};
@@ -55,7 +56,7 @@ parsed! {
     SizeLimit(Limit<u64>) = values::size_limit;
     CountLimit(Limit<u64>) = values::count_limit;
     MessageSize(u64) = values::size_up_to::<u64>(16 << 20);
-    Period(Duration) = humantime::parse_duration;
+    Period(Duration) = parse_duration;
     IntervalStart(schedule::Start) = interval_start;
     Position(Start) = values::position;
     Retry(RetryPolicy) = retry::policy;

@@ -14,6 +14,7 @@ use crate::values::size_up_to;
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::{Client, ClientError, SubscriptionSpec, Topic, Unary};
+use quorate_model::period::parse_duration;
 use serde::Serialize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,10 +48,10 @@ pub(crate) struct CallsBench {
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     connections: u32,
     /// Duration of the measurement after the warm-up
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     duration: Duration,
     /// Duration of the warm-up: its messages aren't measured
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
     warm_up: Duration,
 }
 

@@ -6,7 +6,7 @@ use crate::failure::Failure;
 use crate::values::{counted, size, size_up_to};
 use clap::Args;
 use quorate_client::{Client, ClientError, Publisher};
-use quorate_model::period::duration_text;
+use quorate_model::period::{duration_text, parse_duration};
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -47,10 +47,10 @@ pub(super) struct Load {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) messages: Option<u64>,
     /// Duration of the measurement after the warm-up [default: 10s, or until --messages are sent]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) duration: Option<Duration>,
     /// Duration of the warm-up: its messages are published, but not measured
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
     pub(super) warm_up: Duration,
     /// Content of the messages, which decides what compression saves
     #[arg(long, value_enum, default_value_t = Payload::Hex)]
@@ -65,7 +65,7 @@ pub(super) struct Load {
     #[arg(long, value_name = "SIZE", value_parser = size)]
     pub(super) batch_bytes: Option<u64>,
     /// Maximum time to fill a batch while an earlier one is in flight [default: 5ms]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) linger: Option<Duration>,
     /// Send every message in a batch of its own
     #[arg(long, conflicts_with_all = ["batch_records", "batch_bytes", "linger"])]

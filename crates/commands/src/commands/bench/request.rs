@@ -11,6 +11,7 @@ use crate::values::{counted, size_up_to};
 use clap::Args;
 use futures::future::join_all;
 use quorate_client::{Client, Request};
+use quorate_model::period::parse_duration;
 use serde::Serialize;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -28,10 +29,10 @@ pub(crate) struct RequestBench {
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     in_flight: u32,
     /// Duration of the measurement after the warm-up
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     duration: Duration,
     /// Duration of the warm-up: its requests aren't measured
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
     warm_up: Duration,
 }
 

@@ -76,7 +76,7 @@ impl BenchTopic {
         if !self.removed_afterwards {
             return Ok(());
         }
-        client.topics().delete(&self.topic.name).await.map_err(|error| {
+        client.topics().delete(&self.topic.name).await.map(drop).map_err(|error| {
             Failure::from(error).during(format!("deleting {}, which this benchmark had created", self.topic.name))
         })
     }

@@ -15,12 +15,6 @@ use crate::terminal::notice;
 use crate::values::{Limit, age_limit, counted};
 use crate::waiting::{Progress, Wait};
 
-/// The feature level from which an erasure covers deleted resources. Nodes of a lower level finish it without them.
-const RESOURCES_LEVEL: u32 = 6;
-
-const RESOURCES_LEFT: &str = "the cluster isn't fully upgraded, so the settings of deleted resources and the error \
-    texts of removed messages may stay; finish the upgrade, and erase again";
-
 /// Remove all deleted messages and resources from the files of every node. Backups and mirrors keep their copies
 #[derive(Debug, Args)]
 pub(crate) struct Erase {
@@ -45,11 +39,6 @@ fn interval(text: &str) -> Result<Duration, String> {
 impl Erase {
     pub(super) async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
         let cluster = client.cluster();
-        // The feature level is read before the erasure begins. It never decreases, so every node then has at least this
-        // level during the whole erasure.
-        let report = if self.wait.is_asked() { Some(cluster.report().await?) } else { None };
-        let may_leave_resources = report.map(|report| report.feature_level < Some(RESOURCES_LEVEL));
-
         let number = cluster.erase(self.every).await?;
         let progress = async || {
             let erasure = cluster.erasure().await?;
@@ -59,9 +48,6 @@ impl Erase {
         };
         let done = self.wait.until_done(&format!("erasure {number}"), progress).await?;
 
-        if may_leave_resources == Some(true) {
-            notice!("warning: {RESOURCES_LEFT}");
-        }
         let left = done.as_ref().map(left_by).unwrap_or_default();
         left.iter().filter(|_| !self.strict).for_each(|what| notice!("warning: {what}"));
 
@@ -70,7 +56,6 @@ impl Erase {
             "done": done.is_some(),
             "uncompacted_partitions": Vec::from_iter(done.iter().flat_map(uncompacted)),
             "unused_blobs": done.as_ref().map_or(0, unused_blobs),
-            "may_leave_resources": may_leave_resources,
         });
         output.result(&object, || match done {
             Some(_) if left.is_empty() => {

@@ -4,7 +4,7 @@ use crate::failure::Failure;
 use futures::{StreamExt, stream};
 use quorate_client::{
     Cause, Client, ClientError, ClusterStatus, Diagnosis, FindingSubject, NodeId, NodeMetrics, NodeStatus,
-    PendingTransaction, Reason, SubscriptionDetails, Topic, TopicDetails,
+    PendingTransaction, Reason, Subscription, Topic,
 };
 use quorate_model::diagnosis::{self, Facts, MetricsSample, NodeFacts, PendingFacts, Rule, Subject, SubscriptionFacts};
 use quorate_model::meta::kafka_settings::KafkaSettings;
@@ -15,9 +15,6 @@ use std::time::Duration;
 
 /// Maximum number of concurrent requests.
 const CONCURRENT_REQUESTS: usize = 32;
-
-/// Timeout for listing mirrors, which never completes without a majority.
-const MIRROR_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for the findings of the nodes.
 const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -30,8 +27,7 @@ type Ends = BTreeMap<u64, Vec<Option<u64>>>;
 
 pub(super) struct Observation {
     pub(super) facts: Facts,
-    /// The findings that the nodes report. It is `None` if the nodes are too old for that, or if the request has
-    /// failed.
+    /// The findings that the nodes report. It is `None` if the request has failed.
     pub(super) of_nodes: Option<Diagnosis>,
     status: ClusterStatus,
     settings: BTreeMap<NodeId, BTreeMap<String, String>>,
@@ -51,11 +47,11 @@ impl Observation {
         unknown.extend(status.nodes.iter().filter(|node| !node.answers).map(|node| format!("node {}", node.node_id)));
 
         let metrics = || ids.iter().map(async |id| Ok((*id, cluster.metrics(*id).await?)));
-        let listed = ask("topics", [topics.describe_all()], &mut unknown).await.concat();
-        let partitioned = || listed.iter().filter(|it| it.topic.partitions > 1).map(|it| topics.get(&it.topic.name));
+        let listed = ask("topics", [topics.list()], &mut unknown).await.concat();
+        let partitioned = || listed.iter().filter(|it| it.partitions > 1).map(|it| topics.get(&it.name));
         let uncompacted = listed.iter().filter(|it| is_never_compacted(it));
-        let uncompacted = ask("a topic", uncompacted.map(|it| topics.get(&it.topic.name)), &mut unknown).await;
-        let two_replicas = listed.iter().filter(|it| has_two_replicas(&it.topic));
+        let uncompacted = ask("a topic", uncompacted.map(|it| topics.get(&it.name)), &mut unknown).await;
+        let two_replicas = listed.iter().filter(|it| has_two_replicas(it));
         let size = |topic: &Topic| (topic.name.clone(), topic.partition_status.iter().map(|it| it.bytes).sum::<u64>());
 
         // Take two samples, `watch` apart. The rules that count events use the difference between them.
@@ -67,11 +63,7 @@ impl Observation {
         let topics = ask("a topic", partitioned(), &mut unknown).await;
 
         let of_nodes = of_nodes(client, stuck_after).await.inspect_err(|why| unknown.push(format!("findings: {why}")));
-        // Only nodes of 0.1.0, which report no findings, are asked for their mirrors. The request exports the metadata,
-        // and a later node would record that in the audit log as a backup.
-        let copies = if matches!(of_nodes, Ok(None)) { copies(client).await } else { Ok(BTreeMap::new()) };
-        let copies = copies.inspect_err(|why| unknown.push(format!("mirrors: {why}"))).unwrap_or_default();
-        let of_nodes = of_nodes.unwrap_or_default();
+        let of_nodes = of_nodes.ok();
         let subscriptions = unreported_subscriptions(client, of_nodes.as_ref(), &mut unknown).await;
         let pending = of_nodes.is_none().then(|| client.pending_transactions(None));
         let pending = ask("transactions", pending, &mut unknown).await.into_iter().flat_map(|it| it.transactions);
@@ -88,8 +80,7 @@ impl Observation {
             growth: growth(&topics, &earlier_ends),
             subscriptions: subscriptions.iter().map(subscription_facts).collect(),
             pending: pending.map(pending_facts).collect(),
-            copies,
-            two_replicas: two_replicas.map(|it| it.topic.name.clone()).collect(),
+            two_replicas: two_replicas.map(|it| it.name.clone()).collect(),
             uncompacted_bytes: uncompacted.iter().map(size).collect(),
             stuck_after,
             ..Facts::default()
@@ -110,8 +101,7 @@ impl Observation {
                 finding.rule != Rule::UnbalancedLeaders
                     && !same_kind().any(|it| it.subject == FindingSubject::Node(*node))
             }
-            // Nodes of 0.2.0 lack the rule about topics with two replicas.
-            _ => finding.rule == Rule::TwoReplicas && same_kind().next().is_none(),
+            _ => false,
         }
     }
 
@@ -151,7 +141,7 @@ fn status_failure(error: ClientError) -> Failure {
 }
 
 /// Whether a topic has Kafka's `cleanup.policy=compact`, but its compaction hasn't been started.
-fn is_never_compacted(topic: &TopicDetails) -> bool {
+fn is_never_compacted(topic: &Topic) -> bool {
     topic.compaction.map_or_else(|| KafkaSettings(topic.kafka_settings.clone()).keeps_everything(), |it| !it.started)
 }
 
@@ -173,23 +163,20 @@ async fn ask<T>(
     answers.into_iter().flatten().collect()
 }
 
-/// The findings of the nodes; `None` if they lack the RPC `Diagnose`.
-async fn of_nodes(client: &Client, stuck_after: Duration) -> Result<Option<Diagnosis>, String> {
+/// The findings of the nodes.
+async fn of_nodes(client: &Client, stuck_after: Duration) -> Result<Diagnosis, String> {
     let found =
         tokio::time::timeout(DIAGNOSE_TIMEOUT, client.cluster().diagnose(stuck_after.min(STUCK_AFTER_MAX))).await;
-    match found.map_err(|_| format!("no answer within {DIAGNOSE_TIMEOUT:?}"))? {
-        Err(error) if matches!(error.cause(), Cause::Unrecognised { .. }) => Ok(None),
-        found => found.map(Some).map_err(|error| error.to_string()),
-    }
+    found.map_err(|_| format!("no answer within {DIAGNOSE_TIMEOUT:?}"))?.map_err(|error| error.to_string())
 }
 
-/// Describes the subscriptions whose findings the nodes may have left out. That happens if the nodes lack the RPC
-/// `Diagnose`, if its answer has reached the limit on findings, or if not all nodes reported in time.
+/// Describes the subscriptions whose findings the nodes may have left out. That happens if `Diagnose` has
+/// failed, if its answer has reached the limit on findings, or if not all nodes reported in time.
 async fn unreported_subscriptions(
     client: &Client,
     of_nodes: Option<&Diagnosis>,
     unknown: &mut Vec<String>,
-) -> Vec<SubscriptionDetails> {
+) -> Vec<Subscription> {
     if of_nodes.is_some_and(|it| it.omitted.is_empty() && it.missing_nodes.is_empty()) {
         return Vec::new();
     }
@@ -200,25 +187,7 @@ async fn unreported_subscriptions(
         subjects.any(|subject| matches!(subject, FindingSubject::Subscription(found) if found == name))
     };
     listed.retain(|it| !is_reported(&it.name));
-    ask("a subscription", listed.iter().map(|it| subscriptions.describe(&it.name)), unknown).await
-}
-
-/// Lists the topics that are being mirrored or restored, each with the time since its last sync. The request needs the
-/// role `reader` and a cluster that supports imports. The other findings need neither, so the list is simply empty if
-/// one is lacking.
-async fn copies(client: &Client) -> Result<BTreeMap<String, Option<Duration>>, String> {
-    let listed = tokio::time::timeout(MIRROR_LIST_TIMEOUT, quorate_archive::mirror::copies(client)).await;
-    match listed.map_err(|_| format!("no answer within {MIRROR_LIST_TIMEOUT:?}"))? {
-        Err(quorate_archive::Error::Cluster(error))
-            if matches!(
-                error.cause(),
-                Cause::Known(Reason::PermissionDenied | Reason::NotYetSupported) | Cause::Unrecognised { .. }
-            ) =>
-        {
-            Ok(BTreeMap::new())
-        }
-        listed => listed.map_err(|error| error.to_string()),
-    }
+    ask("a subscription", listed.iter().map(|it| subscriptions.get(&it.name)), unknown).await
 }
 
 fn ends(topic: &Topic) -> Vec<Option<u64>> {
@@ -254,8 +223,8 @@ fn pending_facts(pending: PendingTransaction) -> PendingFacts {
     PendingFacts { handle: pending.handle, to: pending.to, messages: pending.messages, age: pending.age }
 }
 
-fn subscription_facts(details: &SubscriptionDetails) -> SubscriptionFacts {
-    let SubscriptionDetails { subscription, progress, controls, .. } = details;
+fn subscription_facts(subscription: &Subscription) -> SubscriptionFacts {
+    let Subscription { progress, controls, .. } = subscription;
     let open_breakers = progress.values().filter(|it| it.breaker_open_since.is_some()).count();
     let numbers = subscription.numbers();
     let mut limits = progress.values().filter_map(|it| it.reached_limit.as_ref());
@@ -276,10 +245,10 @@ fn subscription_facts(details: &SubscriptionDetails) -> SubscriptionFacts {
         rate_limit: controls.max_deliveries_per_second.map(u64::from),
         is_push: controls.push.is_some(),
         open_breakers: u32::try_from(open_breakers).unwrap_or(u32::MAX),
-        accuracy: details.accuracy(),
+        accuracy: subscription.accuracy(),
         reached_limit: limits.find_map(|(name, value)| Some((DeliveryLimit::parse(name)?, *value))),
         is_throttled: false,
         recently_lost: progress.values().map(|it| it.recently_lost).sum(),
-        forecast: details.forecast(),
+        forecast: subscription.forecast(),
     }
 }

@@ -1,12 +1,11 @@
 //! `quorate dlq peek`, and the attributes that record a dead letter's origin and error.
 
-use crate::commands::read::last;
 use crate::failure::Failure;
 use crate::messages;
 use crate::output::{Format, Output, print_line};
 use clap::Args;
 use futures::{StreamExt, TryStreamExt};
-use quorate_client::{Client, MessageDetails, ReceivedMessage, Start};
+use quorate_client::{Client, ReceivedMessage, Start};
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -28,23 +27,20 @@ pub(crate) struct Peek {
 
 impl Peek {
     pub(super) async fn run(&self, client: &Client, time_limit: Duration, output: Output) -> Result<(), Failure> {
-        let mut letters: Vec<MessageDetails> = if self.oldest {
+        let mut letters: Vec<ReceivedMessage> = if self.oldest {
             let partitions = client.topics().get(&self.topic).await?.partitions;
             let mut letters = Vec::new();
             for partition in 0..partitions {
                 // Read only `count` messages of each partition.
                 let reader = client.reader(&self.topic).partition(partition, Start::Earliest);
-                let reader = reader.patience(time_limit).stop_at_end().build().await?.with_details();
+                let reader = reader.patience(time_limit).stop_at_end().build().await?;
                 let wanted = usize::try_from(self.count).unwrap_or(usize::MAX);
                 letters.extend(reader.take(wanted).try_collect::<Vec<_>>().await?);
             }
             letters
         } else {
-            let mut reader = client.reader(&self.topic).from(Start::Last(self.count));
-            for (partition, start) in last::starts(client, &self.topic, &[], self.count, time_limit).await? {
-                reader = reader.partition(partition, start);
-            }
-            reader.patience(time_limit).stop_at_end().build().await?.with_details().try_collect().await?
+            let reader = client.reader(&self.topic).from(Start::Last(self.count));
+            reader.patience(time_limit).stop_at_end().build().await?.try_collect().await?
         };
 
         letters.sort_by_key(|letter| (dead_lettered_ms(letter), letter.partition, letter.offset));
@@ -58,7 +54,7 @@ impl Peek {
             if output.format == Format::Text {
                 print_line(&describe_origin(&letter.attributes))?;
             }
-            messages::write_details(&mut out, letter, output.format)?;
+            messages::write_message(&mut out, letter, output.format)?;
         }
         Ok(out.flush()?)
     }

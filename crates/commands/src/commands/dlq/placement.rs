@@ -1,6 +1,6 @@
 //! Chooses the partition of a redriven message, so that its key stays in one partition.
 
-use quorate_client::{Partitioner, ReceivedMessage, TopicDetails, TopicId};
+use quorate_client::{Partitioner, ReceivedMessage, Topic, TopicId};
 use quorate_model::Record;
 use quorate_model::batch::kafka::partition_for_record;
 use quorate_model::meta::kafka_settings::{KEEP_SOURCE_PARTITION, RECORD_LIMITS};
@@ -9,13 +9,12 @@ use super::letters::provenance;
 
 /// Returns the partition of the topic `to` that a dead letter must be published to, or `None` if the publisher may
 /// choose it as for any message.
-pub(super) fn partition(letter: &ReceivedMessage, to: &TopicDetails) -> Option<u32> {
-    let id = TopicId::new(to.topic.topic_id);
-    let count = to.topic.partitions;
+pub(super) fn partition(letter: &ReceivedMessage, to: &Topic) -> Option<u32> {
+    let id = TopicId::new(to.topic_id);
+    let count = to.partitions;
     let key = letter.ordering_key().as_bytes();
     let source = provenance(&letter.attributes, "source_partition").and_then(|text| text.parse::<u32>().ok());
-    let source =
-        source.filter(|it| *it < count && provenance(&letter.attributes, "source_topic") == Some(&to.topic.name));
+    let source = source.filter(|it| *it < count && provenance(&letter.attributes, "source_topic") == Some(&to.name));
     if id.has_fixed_placement() {
         return partition_for_record(id, &Record::new(0, key.to_vec(), letter.attributes.clone(), ""), count)
             .or(source);

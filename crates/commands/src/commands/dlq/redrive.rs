@@ -11,7 +11,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_client::{
     Client, Delivery, PublishError, Publisher, Reason, Receipt, RetryPolicy, Settled, Start, Subscriber, Subscription,
-    SubscriptionNumbers, SubscriptionSpec, Topic, TopicDetails,
+    SubscriptionNumbers, SubscriptionSpec, Topic,
 };
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -200,7 +200,7 @@ struct Run<'a> {
     /// Timeout of each publish.
     time_limit: Duration,
     limiter: RateLimiter,
-    publishers: BTreeMap<String, (Publisher, TopicDetails)>,
+    publishers: BTreeMap<String, (Publisher, Topic)>,
     /// Redriven messages by destination topic.
     done: BTreeMap<String, u64>,
     /// Dead letters that arrived after the start, left for the next run. They may be redriven messages that failed
@@ -308,11 +308,11 @@ impl Run<'_> {
     async fn send(&mut self, topic: &str, delivery: &Delivery) -> Result<Receipt, Failure> {
         if !self.publishers.contains_key(topic) {
             let publisher = self.client.publisher(topic).delivery_timeout(self.time_limit).build().await?;
-            self.publishers.insert(topic.to_owned(), (publisher, self.client.topics().describe(topic).await?));
+            self.publishers.insert(topic.to_owned(), (publisher, self.client.topics().get(topic).await?));
         }
-        let (publisher, details) = self.publishers.get(topic).ok_or_else(|| Failure::new("no publisher"))?;
+        let (publisher, destination) = self.publishers.get(topic).ok_or_else(|| Failure::new("no publisher"))?;
         let mut message = original(&delivery.message).to_message();
-        if let Some(partition) = super::placement::partition(&delivery.message, details) {
+        if let Some(partition) = super::placement::partition(&delivery.message, destination) {
             message = message.partition(partition);
         }
         publisher.send(message).await.map_err(|error| not_published(&error))
@@ -395,7 +395,9 @@ mod tests {
             end_offset: *end,
             ..PartitionStatus::default()
         });
-        Topic { partition_status: status.collect(), ..Topic::default() }
+        let mut topic = Topic::default();
+        topic.partition_status = status.collect();
+        topic
     }
 
     fn progress(backlogs: &[Option<u64>]) -> Subscription {
@@ -404,7 +406,9 @@ mod tests {
             .iter()
             .zip(0..)
             .map(|(backlog, partition)| SubscriptionPartitionStatus { partition, numbers: backlog.map(numbers) });
-        Subscription { partition_status: status.collect(), ..Subscription::default() }
+        let mut subscription = Subscription::default();
+        subscription.partition_status = status.collect();
+        subscription
     }
 
     #[test]

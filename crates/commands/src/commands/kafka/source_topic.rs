@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_client::{Compaction, Retention, TopicDetails, TopicOptions, TopicSpec};
+use quorate_client::{Compaction, Retention, Topic, TopicOptions, TopicSpec};
 use quorate_model::limits::{MESSAGE_BYTES_CAP, PARTITIONS_MAX, REPLICATION_FACTOR_DEFAULT};
 use quorate_model::meta::kafka_settings::table::Setting;
 use quorate_model::meta::kafka_settings::{
@@ -138,7 +138,7 @@ impl SourceTopic {
         (spec, options)
     }
 
-    pub(super) fn differences(&self, copy: Option<&TopicDetails>, with_deferred: bool) -> Vec<Difference> {
+    pub(super) fn differences(&self, copy: Option<&Topic>, with_deferred: bool) -> Vec<Difference> {
         let missing = || vec![("topic", ["exists", "missing"].map(str::to_owned))];
         let pairs = copy.map_or_else(missing, |copy| self.pairs(copy, with_deferred)).into_iter();
         let difference = |(setting, [kafka, quorate]): (&str, [String; 2])| Difference {
@@ -151,7 +151,7 @@ impl SourceTopic {
     }
 
     /// Each setting with its value in Kafka and in the copy.
-    fn pairs(&self, copy: &TopicDetails, with_deferred: bool) -> Vec<(&str, [String; 2])> {
+    fn pairs(&self, copy: &Topic, with_deferred: bool) -> Vec<(&str, [String; 2])> {
         let age = |age: Option<Duration>| age.map_or_else(|| "forever".to_owned(), duration_text);
         let limit = |limit: Option<u64>| limit.map_or_else(|| "no limit".to_owned(), |it| it.to_string());
         let policy = match copy.compaction {
@@ -160,19 +160,16 @@ impl SourceTopic {
             None if copy.acknowledged_retention.is_some() => "delete when acknowledged",
             None => "delete",
         };
-        let retentions = [self.retention, copy.topic.retention];
+        let retentions = [self.retention, copy.retention];
         let mut pairs = vec![
-            ("partitions", [self.partitions, copy.topic.partitions].map(|it| it.to_string())),
+            ("partitions", [self.partitions, copy.partitions].map(|it| it.to_string())),
             (RETENTION_MS, retentions.map(|it| age(it.age))),
             (RETENTION_BYTES, retentions.map(|it| limit(it.bytes))),
             ("retention_messages", retentions.map(|it| limit(it.messages))),
             (CLEANUP_POLICY, [if self.is_compacted { "compact" } else { "delete" }, policy].map(str::to_owned)),
         ];
-        if with_deferred || self.max_message_bytes > copy.topic.max_message_bytes {
-            pairs.push((
-                MAX_MESSAGE_BYTES,
-                [self.max_message_bytes, copy.topic.max_message_bytes].map(|it| it.to_string()),
-            ));
+        if with_deferred || self.max_message_bytes > copy.max_message_bytes {
+            pairs.push((MAX_MESSAGE_BYTES, [self.max_message_bytes, copy.max_message_bytes].map(|it| it.to_string())));
         }
         let both = |own, name| (name, [own, &copy.kafka_settings].map(|settings| effective(settings, name)));
         pairs.extend(self.settings.keys().map(|name| both(&self.settings, name.as_str())));

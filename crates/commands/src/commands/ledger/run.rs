@@ -11,6 +11,7 @@ use clap::Args;
 use prometheus::{IntGaugeVec, Opts, Registry, TextEncoder};
 use quorate_archive::Store;
 use quorate_archive::ledger::{Progress, Signer, is_transient};
+use quorate_model::period::parse_duration;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -200,7 +201,7 @@ fn outcome(round: &[Progress]) -> Result<(), Failure> {
 }
 
 fn pause(text: &str) -> Result<Duration, String> {
-    let pause = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let pause = parse_duration(text)?;
     let allowed = Duration::from_millis(100)..=Duration::from_secs(24 * 60 * 60);
     if allowed.contains(&pause) { Ok(pause) } else { Err("expected 100ms to 24h".to_owned()) }
 }

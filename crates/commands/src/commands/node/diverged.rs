@@ -5,6 +5,7 @@ use crate::output::Output;
 use crate::values::counted;
 use clap::Args;
 use quorate_client::{Client, DivergedCopy, NodeId};
+use quorate_model::period::rfc3339_seconds;
 use serde::Serialize;
 
 /// List or delete the old data of replicas that differed from the others. Exit code 3 if a node doesn't answer
@@ -40,15 +41,15 @@ impl Diverged {
             let text = || format!("node {node_id}: deleted the old data of {}", counted(deleted, "replica"));
             return output.result(&DeletedRow { node_id, deleted }, text);
         }
-        let report = client.cluster().report().await?;
+        let status = client.cluster().status().await?;
         let is_asked = |node: NodeId| self.node.is_none_or(|asked| asked == node.get());
-        let mut nodes = report.status.nodes.iter().filter(|it| is_asked(it.node_id)).peekable();
+        let mut nodes = status.nodes.iter().filter(|it| is_asked(it.node_id)).peekable();
         if let (None, Some(node)) = (nodes.peek(), self.node) {
             return Err(
                 Failure::new(format!("the cluster has no node {node}")).advise("`quorate node ls` lists the nodes")
             );
         }
-        let rows: Vec<_> = report.diverged_copies.iter().filter(|it| is_asked(it.node_id)).map(CopyRow::of).collect();
+        let rows: Vec<_> = status.diverged_copies.iter().filter(|it| is_asked(it.node_id)).map(CopyRow::of).collect();
         output.list(&["node", "copy of", "found"], &rows, |it| {
             vec![it.node_id.to_string(), it.name.clone(), it.time.clone()]
         })?;
@@ -61,7 +62,7 @@ impl Diverged {
 
 impl CopyRow {
     fn of(copy: &DivergedCopy) -> Self {
-        let time = humantime::format_rfc3339_seconds(copy.time).to_string();
+        let time = rfc3339_seconds(copy.time);
         Self { node_id: copy.node_id.get(), name: copy.name.clone(), time }
     }
 }

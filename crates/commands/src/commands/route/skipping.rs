@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::SkipUnhealthy;
-use quorate_model::period::duration_text;
+use quorate_model::period::{duration_text, parse_duration};
 
 #[derive(Debug, Args)]
 pub(crate) struct Skipping {
@@ -13,7 +13,7 @@ pub(crate) struct Skipping {
     pub(crate) skip_unhealthy: bool,
     /// Also count a subscription as unhealthy if its backlog is older than this; 0s removes the limit. Implies
     /// --skip-unhealthy
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) max_backlog_age: Option<Duration>,
 }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, ValueEnum, value_parser};
 use quorate_client::{Missed, ScheduleSpec, Timing};
 use quorate_model::limits::MISSED_OCCURRENCES_MAX;
+use quorate_model::period::parse_duration;
 use serde::Deserialize;
 
 use crate::values::{pair, time};
@@ -28,7 +29,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "ZONE", conflicts_with = "every")]
     pub(crate) time_zone: Option<String>,
     /// Interval in whole seconds, such as 90s or 6h. It counts from --start, or else from 1970
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) every: Option<Duration>,
     /// First occurrence of the interval, such as '2027-03-01 09:00' (local); '' removes it
     #[arg(long, value_name = "TIME", value_parser = start, conflicts_with = "cron")]
@@ -114,8 +115,7 @@ impl Settings {
             spec.attributes.insert(TASK.to_owned(), task.clone());
         }
         if spec.topic.ends_with(".tasks") && spec.attributes.contains_key(TASK) {
-            // A task without data gets the JSON `null`. A node of 0.4.0 would publish the empty data, which a worker
-            // can't parse.
+            // A task without data gets the JSON `null`, because a worker can't parse empty data.
             spec.data = if spec.data.is_empty() { "null".into() } else { spec.data };
             let parsed = serde_json::from_slice::<serde::de::IgnoredAny>(&spec.data);
             parsed.map_err(|why| format!("the data of a task must be JSON: {why}"))?;

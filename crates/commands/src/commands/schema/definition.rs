@@ -50,8 +50,7 @@ impl Definition {
     ) -> Result<Self, String> {
         let ending = file.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
         let in_file = |why: String| format!("{}: {why}", file.display());
-        // Earlier versions read every file as text if `--type` was given. So with that option, a file that only has the
-        // ending of a descriptor set is still read as text.
+        // With `--type`, a file that only has the extension of a descriptor set is read as text.
         if SET_ENDINGS.contains(&ending.as_str()) {
             match read_set(file) {
                 Ok(set) => return Ok(Self::of_set(set, message.unwrap_or_default())),

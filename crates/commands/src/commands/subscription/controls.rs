@@ -1,14 +1,13 @@
 //! The options for circuit breakers, rate limits and push, which `create`, `update` and `quorate apply` share.
 
 use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{CircuitBreaker, DeliveryControls, Push, PushFormat, Subscriptions};
 use quorate_model::controls::{BreakerPolicy, PUSH_CONCURRENCY_DEFAULT, SigningKey};
-use quorate_model::period::duration_text;
+use quorate_model::period::{duration_text, parse_duration};
 
 /// The most bytes that are read of a file with a push secret. The broker's limit on a secret is far lower, so it
 /// refuses a secret that was cut here.
@@ -37,7 +36,7 @@ pub(crate) struct ControlOptions {
     #[arg(long, value_name = "COUNT")]
     pub(crate) breaker_min_failures: Option<u32>,
     /// Time between the probes of an open breaker, 30s at first
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) breaker_probe_interval: Option<Duration>,
     /// Maximum number of deliveries per second in all partitions together, retries included; 0 removes the limit
     #[arg(long, value_name = "COUNT")]
@@ -166,10 +165,9 @@ pub(crate) fn push_text(controls: &DeliveryControls) -> String {
 }
 
 fn read_secret(path: &Path) -> Result<String, String> {
-    let mut text = String::new();
-    let read = File::open(path).and_then(crate::text::decode);
-    let read = read.and_then(|file| file.take(SECRET_FILE_BYTES).read_to_string(&mut text));
-    read.map_err(|error| format!("{}: {error}", path.display()))?;
+    let failed = |why: String| format!("{}: {why}", path.display());
+    let file = File::open(path).map_err(|error| failed(error.to_string()))?;
+    let text = crate::text_file::read_from(file, SECRET_FILE_BYTES).map_err(failed)?;
     match text.trim() {
         "" => Err(format!("{} is empty; it must hold the push secret", path.display())),
         secret => Ok(secret.to_owned()),

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use quorate_client::SubscriptionDetails;
+use quorate_client::Subscription;
 use quorate_model::period::duration_text;
 use serde::Serialize;
 
@@ -49,15 +49,15 @@ struct PushRow {
 }
 
 impl Details {
-    pub(super) fn of(details: &SubscriptionDetails) -> Self {
-        let SubscriptionDetails { controls, progress, .. } = details;
+    pub(super) fn of(subscription: &Subscription) -> Self {
+        let Subscription { controls, progress, .. } = subscription;
         let open = progress.iter().filter(|(_, it)| it.breaker_open_since.is_some());
         // Prefer the last error of a partition whose circuit breaker is open, because it explains why deliveries have
         // stopped.
         let mut errors = open.clone().map(|(_, it)| it).chain(progress.values()).map(|it| &it.last_error);
         Self {
             paused: controls.paused,
-            share_group: details.share_group.clone(),
+            share_group: subscription.share_group.clone(),
             max_deliveries_per_second: controls.max_deliveries_per_second,
             last_error: errors.find(|error| !error.is_empty()).cloned(),
             breaker: controls.circuit_breaker.map(|it| BreakerRow {
@@ -73,13 +73,13 @@ impl Details {
                 concurrency: it.max_concurrency,
                 secret_fingerprint: it.secret_fingerprint.clone(),
             }),
-            create_time: details.create_time.map(time_text),
-            update_time: details.update_time.map(time_text),
+            create_time: subscription.create_time.map(time_text),
+            update_time: subscription.update_time.map(time_text),
             consumers: ConsumerRow::merged(progress.values().flat_map(|it| &it.consumers)),
         }
     }
 
-    pub(super) fn lines(&self, details: &SubscriptionDetails) -> Vec<String> {
+    pub(super) fn lines(&self, subscription: &Subscription) -> Vec<String> {
         let open = self.breaker.iter().flat_map(|it| &it.open_partitions).map(u32::to_string).collect::<Vec<_>>();
         let state = if self.paused {
             "paused".to_owned()
@@ -92,9 +92,9 @@ impl Details {
             ("share group", self.share_group.clone().unwrap_or_default()),
             ("created", self.create_time.clone().unwrap_or_default()),
             ("updated", self.update_time.clone().unwrap_or_default()),
-            ("breaker", breaker_text(&details.controls)),
+            ("breaker", breaker_text(&subscription.controls)),
             ("rate limit", self.max_deliveries_per_second.map(|it| format!("{it} per second")).unwrap_or_default()),
-            ("push", push_text(&details.controls)),
+            ("push", push_text(&subscription.controls)),
             ("state", state),
             ("last error", self.last_error.clone().unwrap_or_default()),
         ];

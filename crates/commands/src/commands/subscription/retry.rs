@@ -2,6 +2,7 @@
 //! `exponential:1s..10m~50%` with explicit jitter, `list:1s,5s,30s`.
 
 use quorate_client::RetryPolicy;
+use quorate_model::period::parse_duration;
 use std::time::Duration;
 
 const FORMS: &str =
@@ -62,7 +63,7 @@ fn parts<'a>(text: &'a str, separator: &str) -> Result<(&'a str, &'a str), Strin
 }
 
 fn pause(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|error| format!("{text:?} is no duration: {error}; {FORMS}"))
+    parse_duration(text).map_err(|error| format!("{text:?} is no duration: {error}; {FORMS}"))
 }
 
 /// Parses the part of a list between two commas. Blanks separate pauses too, except before a smaller unit: `1s 5s` are

@@ -105,7 +105,8 @@ mod tests {
     fn a_dead_letter_policy_with_one_attempt_is_described_in_the_singular() {
         for (attempts, expected) in [(1, "to dead after 1 attempt"), (2, "to dead after 2 attempts")] {
             let policy = DeadLetterPolicy { topic: "dead".to_owned(), max_delivery_attempts: Some(attempts) };
-            let subscription = Subscription { dead_letter_policy: Some(policy), ..Subscription::default() };
+            let mut subscription = Subscription::default();
+            subscription.dead_letter_policy = Some(policy);
             assert_eq!(Row::of(&subscription).dead_letter_text(), expected);
         }
     }

@@ -15,19 +15,13 @@ pub(super) fn first_message(text: &str) -> Result<FirstMessage, String> {
     if text == "unhandled" { Ok(FirstMessage::Unhandled) } else { position(text).map(FirstMessage::At) }
 }
 
-/// Fails unless the topic is a queue that records which of its jobs are handled. In any other topic, a subscription
-/// with `--from unhandled` would skip all waiting jobs.
+/// Fails unless the topic is a queue. In any other topic, a subscription with `--from unhandled` would skip all waiting
+/// messages.
 pub(super) async fn check_unhandled(client: &Client, name: &str) -> Result<(), Failure> {
-    let topic = client.topics().describe(name).await?;
+    let topic = client.topics().get(name).await?;
     if !topic.queue {
         let text = format!("--from unhandled needs a queue, and topic {name} isn't one");
         return Err(Failure::new(text).advise("use --from earliest"));
-    }
-    if topic.unhandled.is_none() {
-        return Err(Failure::new("--from unhandled needs feature level 5, which the cluster lacks").advise(
-            "use --from earliest, or upgrade all nodes, and run `quorate cluster finish-upgrade` if the \
-             upgrade is held",
-        ));
     }
     Ok(())
 }

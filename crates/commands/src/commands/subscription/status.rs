@@ -5,9 +5,7 @@ use crate::forecast::ShownForecast;
 use crate::output::{Output, table};
 use crate::values::counted;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use quorate_client::{
-    Accuracy, Reason, SkippedTotals, Subscription, SubscriptionDetails, SubscriptionNumbers, Subscriptions,
-};
+use quorate_client::{Accuracy, Reason, SkippedTotals, Subscription, SubscriptionNumbers, Subscriptions};
 use quorate_model::period::duration_text;
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
@@ -40,7 +38,7 @@ pub(super) struct Status {
 #[derive(Serialize)]
 struct PartitionRow {
     partition: u32,
-    /// The offset of the oldest unsettled message, or else `end_offset`. Absent if the leader runs an older version.
+    /// The offset of the oldest unsettled message, or else `end_offset`. Absent if the leader didn't answer.
     #[serde(skip_serializing_if = "Option::is_none")]
     position_offset: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -113,16 +111,16 @@ pub(super) async fn fetch(
     subscriptions: &Subscriptions,
     name: &str,
     rate: bool,
-) -> Result<(SubscriptionDetails, Option<f64>), Failure> {
-    let first = subscriptions.describe(name).await?;
+) -> Result<(Subscription, Option<f64>), Failure> {
+    let first = subscriptions.get(name).await?;
     let since = Instant::now();
     if !rate {
         return Ok((first, None));
     }
     tokio::time::sleep(RATE_PERIOD).await;
-    let second = subscriptions.describe(name).await?;
+    let second = subscriptions.get(name).await?;
     let took = since.elapsed().as_secs_f64();
-    Ok((second.clone(), Some(acknowledged_between(&first.subscription, &second.subscription) / took)))
+    Ok((second.clone(), Some(acknowledged_between(&first, &second) / took)))
 }
 
 /// Counts the acknowledgements between two samples. A partition that is missing from either sample is skipped, because
@@ -145,22 +143,21 @@ pub(super) async fn list(
     output: Output,
 ) -> Result<(), Failure> {
     let asked = stream::iter(listed).map(|subscription| async {
-        match subscriptions.describe(&subscription.name).await {
+        match subscriptions.get(&subscription.name).await {
             // The subscription was deleted after it was listed.
             Err(error) if error.is(Reason::SubscriptionNotFound) => Ok(None),
             other => other.map(Some),
         }
     });
-    let all: Vec<Option<SubscriptionDetails>> = asked.buffered(CONCURRENT_REQUESTS).try_collect().await?;
+    let all: Vec<Option<Subscription>> = asked.buffered(CONCURRENT_REQUESTS).try_collect().await?;
     let rows: Vec<ListRow> = all.iter().flatten().map(ListRow::of).collect();
     let header = [&["name", "topic"], &COLUMNS[..]].concat();
     output.list(&header, &rows, ListRow::cells)
 }
 
 impl ListRow {
-    fn of(details: &SubscriptionDetails) -> Self {
-        let subscription = &details.subscription;
-        let status = Status::of(details, None);
+    fn of(subscription: &Subscription) -> Self {
+        let status = Status::of(subscription, None);
         Self { name: subscription.name.clone(), topic: subscription.topic.clone(), status }
     }
 
@@ -173,13 +170,12 @@ impl ListRow {
 }
 
 impl Status {
-    pub(super) fn of(details: &SubscriptionDetails, rate: Option<f64>) -> Self {
-        let subscription = &details.subscription;
+    pub(super) fn of(subscription: &Subscription, rate: Option<f64>) -> Self {
         let (known, unknown): (Vec<_>, Vec<_>) =
             subscription.partition_status.iter().partition(|status| status.numbers.is_some());
         let partitions = known.into_iter().filter_map(|status| {
-            let skipped = details.skipped.get(&status.partition).copied().unwrap_or_default();
-            let progress = details.progress.get(&status.partition);
+            let skipped = subscription.skipped.get(&status.partition).copied().unwrap_or_default();
+            let progress = subscription.progress.get(&status.partition);
             Some(PartitionRow {
                 partition: status.partition,
                 position_offset: progress.map(|progress| progress.position_offset),
@@ -195,9 +191,9 @@ impl Status {
             })
         });
         Self {
-            numbers: Numbers::of(&subscription.numbers(), details.skipped_totals(), details.accuracy()),
-            caught_up_in: ShownForecast(details.forecast().caught_up_in),
-            loses_messages_in: ShownForecast(details.forecast().loses_messages_in),
+            numbers: Numbers::of(&subscription.numbers(), subscription.skipped_totals(), subscription.accuracy()),
+            caught_up_in: ShownForecast(subscription.forecast().caught_up_in),
+            loses_messages_in: ShownForecast(subscription.forecast().loses_messages_in),
             acknowledged_per_second: rate,
             unavailable_partitions: unknown.into_iter().map(|status| status.partition).collect(),
             partitions: partitions.collect(),
@@ -319,7 +315,9 @@ mod tests {
             .iter()
             .zip(0..)
             .map(|(total, partition)| SubscriptionPartitionStatus { partition, numbers: total.map(numbers) });
-        Subscription { partition_status: status.collect(), ..Default::default() }
+        let mut subscription = Subscription::default();
+        subscription.partition_status = status.collect();
+        subscription
     }
 
     #[test]
@@ -331,12 +329,11 @@ mod tests {
 
     #[test]
     fn status_marks_an_unavailable_partition_and_shows_totals_as_lower_bounds() {
-        let mut details = SubscriptionDetails::default();
-        details.subscription = subscription(&[Some(5), None]);
-        let status = Status::of(&details, Some(2.0));
+        let subscription = subscription(&[Some(5), None]);
+        let status = Status::of(&subscription, Some(2.0));
         let text = status.text();
         assert!(text.contains("acknowledged  5, 2.0 a second"), "{text}");
         assert!(text.lines().last().is_some_and(|line| line.starts_with('1') && line.contains("no answer")), "{text}");
-        assert_eq!(ListRow::of(&details).cells()[6], "≥5");
+        assert_eq!(ListRow::of(&subscription).cells()[6], "≥5");
     }
 }

@@ -1,10 +1,10 @@
 //! `quorate topic compact`, and how a topic's queue and compaction are shown.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::Args;
-use quorate_client::{CleanupStatus, TopicDetails, Topics, Unhandled, UnhandledStatus};
-use quorate_model::period::duration_text;
+use quorate_client::{CleanupStatus, Topic, Topics, Unhandled, UnhandledStatus};
+use quorate_model::period::{duration_text, rfc3339_seconds};
 use serde::Serialize;
 
 use super::tier::{LocalRetentionRow, TierRow};
@@ -27,10 +27,10 @@ impl Compact {
         let name = &self.name;
         topics.compact(name).await?;
         let progress = async || {
-            let details = topics.describe(name).await?;
-            let unknown = details.topic.partition_status.iter().filter(|it| it.unavailable);
+            let topic = topics.get(name).await?;
+            let unknown = topic.partition_status.iter().filter(|it| it.unavailable);
             let mut pending: Vec<_> = unknown.map(|it| format!("partition {} doesn't answer", it.partition)).collect();
-            for (partition, status) in details.cleanup.iter().filter(|(_, status)| status.requested) {
+            for (partition, status) in topic.cleanup.iter().filter(|(_, status)| status.requested) {
                 if status.activity == "failed" {
                     let failure =
                         Failure::new(format!("the compaction of partition {partition} failed; nothing is lost"));
@@ -38,11 +38,11 @@ impl Compact {
                 }
                 pending.push(format!("partition {partition}: {}", status_text(status)));
             }
-            Ok(Progress { pending, result: details })
+            Ok(Progress { pending, result: topic })
         };
         let done = self.wait.until_done(&format!("the compaction of topic {name}"), progress).await?;
         output.lines(&serde_json::json!({ "name": name, "done": done.is_some() }), || match &done {
-            Some(details) => [vec![format!("topic {name} compacted")], status_lines(details)].concat(),
+            Some(topic) => [vec![format!("topic {name} compacted")], status_lines(topic)].concat(),
             None => vec![format!("topic {name} is being compacted; `quorate topic get {name}` shows the progress")],
         })
     }
@@ -75,19 +75,19 @@ struct CompactionRow {
 }
 
 impl CleanupRow {
-    pub(super) fn of(details: &TopicDetails) -> Self {
-        let compaction = details.compaction.map(|it| {
+    pub(super) fn of(topic: &Topic) -> Self {
+        let compaction = topic.compaction.map(|it| {
             let [tombstone_retention, min_lag, max_lag] =
                 [it.tombstone_retention, it.min_lag, it.max_lag].map(|time| time.map(duration_text));
             CompactionRow { started: it.started, tombstone_retention, min_lag, max_lag }
         });
-        let acknowledged_retention = details.acknowledged_retention.map(duration_text);
+        let acknowledged_retention = topic.acknowledged_retention.map(duration_text);
         Self {
-            queue: details.queue,
+            queue: topic.queue,
             acknowledged_retention,
-            unhandled: details.unhandled.map(Unhandled::name),
+            unhandled: topic.unhandled.map(Unhandled::name),
             compaction,
-            local_retention: details.local_retention.map(LocalRetentionRow::of),
+            local_retention: topic.local_retention.map(LocalRetentionRow::of),
         }
     }
 
@@ -151,10 +151,6 @@ struct UnhandledRow {
     removed_messages: u64,
 }
 
-fn time_text(time: SystemTime) -> String {
-    humantime::format_rfc3339_seconds(time).to_string()
-}
-
 impl PartitionCleanupRow {
     pub(super) fn of(status: &CleanupStatus) -> Self {
         Self {
@@ -173,7 +169,7 @@ impl PartitionCleanupRow {
             unhandled: status.unhandled.map(|it| UnhandledRow {
                 messages: it.messages,
                 first_offset: it.first_offset,
-                removal_time: it.removal_time.map(time_text),
+                removal_time: it.removal_time.map(rfc3339_seconds),
                 removed_messages: it.removed_messages,
             }),
         }
@@ -181,18 +177,18 @@ impl PartitionCleanupRow {
 }
 
 /// One line for each partition that has a status to show.
-pub(super) fn status_lines(details: &TopicDetails) -> Vec<String> {
-    let texts = details.cleanup.iter().map(|(partition, status)| (partition, status_text(status)));
+pub(super) fn status_lines(topic: &Topic) -> Vec<String> {
+    let texts = topic.cleanup.iter().map(|(partition, status)| (partition, status_text(status)));
     let lines =
         texts.filter(|(_, text)| !text.is_empty()).map(|(partition, text)| format!("partition {partition}: {text}"));
 
-    let name = &details.topic.name;
-    let reported = || details.cleanup.values().filter_map(|it| it.unhandled).filter(|it| it.reported);
+    let name = &topic.name;
+    let reported = || topic.cleanup.values().filter_map(|it| it.unhandled).filter(|it| it.reported);
     let seek = reported().any(|it| it.abandoned_messages > 0).then(|| {
         "`quorate subscription seek NAME --to earliest` delivers the unfinished jobs of a deleted subscription"
             .to_owned()
     });
-    let remedy = reported().any(|it| it.messages > it.abandoned_messages).then(|| match details.queue {
+    let remedy = reported().any(|it| it.messages > it.abandoned_messages).then(|| match topic.queue {
         true => format!("`quorate subscription create NAME --topic {name} --from unhandled` gets the unhandled jobs"),
         false => format!("`quorate dlq redrive {name}` delivers the unhandled dead letters again"),
     });
@@ -219,14 +215,15 @@ fn status_text(status: &CleanupStatus) -> String {
         let time = duration_text(Duration::from_secs(status.blocked_for.as_secs()));
         clauses.push(format!("{} ({name}for {time})", status.why));
     }
-    clauses.extend(status.oldest_due_time.map(|time| format!("that message is scheduled for {}", time_text(time))));
+    clauses
+        .extend(status.oldest_due_time.map(|time| format!("that message is scheduled for {}", rfc3339_seconds(time))));
     clauses.extend(
         (status.oldest_attempts > 0)
             .then(|| format!("that message has had {}", counted(u64::from(status.oldest_attempts), "failed attempt"))),
     );
 
     if let Some(UnhandledStatus { messages, removal_time, removed_messages, .. }) = status.unhandled {
-        let until = removal_time.map(|time| format!(", kept until {}", time_text(time))).unwrap_or_default();
+        let until = removal_time.map(|time| format!(", kept until {}", rfc3339_seconds(time))).unwrap_or_default();
         clauses.extend((messages > 0).then(|| format!("{}{until}", counted(messages, "unhandled message"))));
         clauses.extend(
             (removed_messages > 0).then(|| format!("{} removed", counted(removed_messages, "unhandled message"))),

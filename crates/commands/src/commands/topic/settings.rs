@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{
-    Compaction, LocalRetention, Partitioner, Retention, TopicDetails, TopicOptions, TopicSpec, TopicUpdate, Unhandled,
+    Compaction, LocalRetention, Partitioner, Retention, Topic, TopicOptions, TopicSpec, TopicUpdate, Unhandled,
 };
 use quorate_model::meta::kafka_settings::table::Setting;
-use quorate_model::period::duration_text;
+use quorate_model::period::{duration_text, parse_duration};
 
 use crate::values::{Limit, age_limit, count_limit, pair, pairs, size_limit, size_up_to};
 
@@ -43,7 +43,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "SIZE", value_parser = size_up_to::<u64>(16 << 20))]
     pub(crate) max_message_bytes: Option<u64>,
     /// For how long a message with the same --id and --key counts as a duplicate, from 1s to 7d
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) deduplication_window: Option<Duration>,
     /// Label of the topic; may be repeated. An update replaces all labels
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = pair)]
@@ -63,10 +63,10 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) compact: Option<bool>,
     /// With compaction: for how long a tombstone stays after the older values of its key are removed
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) tombstone_retention: Option<Duration>,
     /// With compaction: remove no message that is younger
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) min_compaction_lag: Option<Duration>,
     /// With compaction: compact a message of this age even if a subscription still needs it, or `forever`
     #[arg(long, value_name = "AGE", value_parser = age_limit)]
@@ -79,7 +79,7 @@ pub(crate) struct Settings {
 
 /// Like [`age_limit`], and also accepts zero.
 pub(crate) fn acknowledged_limit(text: &str) -> Result<Limit<Duration>, String> {
-    humantime::parse_duration(text).map(Limit::AtMost).or_else(|_| age_limit(text))
+    parse_duration(text).map(Limit::AtMost).or_else(|_| age_limit(text))
 }
 
 pub(crate) fn unhandled(text: &str) -> Result<Unhandled, String> {
@@ -93,17 +93,8 @@ fn local_size_limit(text: &str) -> Result<Limit<u64>, String> {
 
 impl Settings {
     /// The arguments that create a topic. Retention limits that weren't given take the cluster's defaults.
-    pub(crate) fn creation(
-        &self,
-        name: &str,
-        keyed: bool,
-        partitioner: Partitioner,
-    ) -> Result<(TopicSpec, TopicOptions), String> {
-        // Older nodes use their default retention only if no limit at all is given. So the default age is repeated
-        // here, for a topic that gets only another limit.
-        let has_age = !keyed && self.queue != Some(true) && self.compact != Some(true);
-        let default = Retention { age: has_age.then_some(Duration::from_hours(7 * 24)), ..Retention::default() };
-        let (given, mut options) = self.changes(default, None, false)?;
+    pub(crate) fn creation(&self, name: &str, partitioner: Partitioner) -> Result<(TopicSpec, TopicOptions), String> {
+        let (given, mut options) = self.changes(Retention::default(), None, false)?;
         let TopicUpdate { partitions, replication_factor, retention, max_message_bytes, labels, etag: _ } = given;
         options.local_retention = self.local_retention_over(None);
         options.partitioner = partitioner;
@@ -115,12 +106,12 @@ impl Settings {
     }
 
     /// The arguments that update a topic. Retention is replaced as a whole, so a change of one limit needs the others.
-    pub(crate) fn update(&self, present: &TopicDetails) -> Result<(TopicUpdate, TopicOptions), String> {
+    pub(crate) fn update(&self, present: &Topic) -> Result<(TopicUpdate, TopicOptions), String> {
         let mut settings = self.clone();
-        if self.queue == Some(true) && present.topic.retention.age.is_some() {
+        if self.queue == Some(true) && present.retention.age.is_some() {
             settings.retention.get_or_insert(Limit::Unlimited);
         }
-        let (update, mut options) = settings.changes(present.topic.retention, present.compaction, present.queue)?;
+        let (update, mut options) = settings.changes(present.retention, present.compaction, present.queue)?;
         options.local_retention = self.local_retention_over(present.local_retention);
         Ok((update, options))
     }
@@ -216,11 +207,11 @@ impl Settings {
 }
 
 /// The changeable settings as text, under their keys in the file of `quorate apply`.
-pub(crate) fn texts(details: &TopicDetails) -> Vec<(&'static str, String)> {
-    let TopicDetails { topic, deduplication_window, queue, acknowledged_retention, compaction, .. } = details;
+pub(crate) fn texts(topic: &Topic) -> Vec<(&'static str, String)> {
+    let Topic { deduplication_window, queue, acknowledged_retention, compaction, .. } = topic;
     let of_compaction = |text: &dyn Fn(Compaction) -> String| compaction.map(text).unwrap_or_default();
     let forever = || "forever".to_owned();
-    let local = details.local_retention.unwrap_or_default();
+    let local = topic.local_retention.unwrap_or_default();
     vec![
         ("partitions", topic.partitions.to_string()),
         ("replication_factor", topic.replication_factor.to_string()),
@@ -232,10 +223,10 @@ pub(crate) fn texts(details: &TopicDetails) -> Vec<(&'static str, String)> {
         ("max_message_bytes", topic.max_message_bytes.to_string()),
         ("deduplication_window", duration_text(*deduplication_window)),
         ("labels", pairs(&topic.labels)),
-        ("kafka_settings", pairs(&details.kafka_settings)),
+        ("kafka_settings", pairs(&topic.kafka_settings)),
         ("queue", queue.to_string()),
         ("retention_acknowledged", acknowledged_retention.map_or_else(forever, duration_text)),
-        ("unhandled", details.unhandled.unwrap_or_default().name().to_owned()),
+        ("unhandled", topic.unhandled.unwrap_or_default().name().to_owned()),
         ("compact", compaction.is_some().to_string()),
         (
             "tombstone_retention",
