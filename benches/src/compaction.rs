@@ -137,7 +137,7 @@ async fn compact(client: &Client) -> Result<(), Failure> {
     let topics = client.topics();
     topics.compact(TOPIC).await?;
     topics.clone().with_compaction(Some(Settings::default())).update(TOPIC, TopicUpdate::default()).await?;
-    while topics.describe(TOPIC).await?.cleanup.get(&0).is_none_or(|status| status.requested) {
+    while topics.get(TOPIC).await?.cleanup.get(&0).is_none_or(|status| status.requested) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     Ok(())

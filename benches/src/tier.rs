@@ -61,13 +61,7 @@ impl Tier {
         let upload = async {
             let at_once = Some(LocalRetention { age: Some(Duration::ZERO), bytes: None });
             topics.clone().with_local_retention(at_once).update(TOPIC, TopicUpdate::default()).await?;
-            while topics
-                .describe(TOPIC)
-                .await?
-                .cleanup
-                .remove(&0)
-                .and_then(|it| it.tier)
-                .is_none_or(|it| it.local_bytes > 0)
+            while topics.get(TOPIC).await?.cleanup.remove(&0).and_then(|it| it.tier).is_none_or(|it| it.local_bytes > 0)
             {
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }

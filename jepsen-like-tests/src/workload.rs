@@ -148,7 +148,7 @@ impl Job {
 /// Closes the cluster if the run asks for that, creates what the workload needs, and lets the faults begin.
 async fn set_up<F: Future<Output = Result<(), ClientError>>>(course: RunState, create: fn(RunState) -> F) {
     administrator::close(&course).await;
-    // Until all nodes have registered, replicas and newer features are refused.
+    // Until all nodes have registered, topics with several replicas are refused.
     until_ok(|| create(course.clone())).await;
     course.enter(Stage::Faults);
 }

@@ -178,7 +178,7 @@ async fn use_the_sdk(cluster: &Cluster, path: &Path) {
     let read: Vec<_> = reader.by_ref().collect().await;
     assert_eq!(read[0].as_ref().unwrap().envelope.as_ref().unwrap().signer.as_deref(), Some("shop"));
     assert_eq!(read[1].as_ref().unwrap_err().metadata()["offset"], "1");
-    assert_eq!((&read[2].as_ref().unwrap().data[..], reader.positions()[&0]), (&b"last"[..], 3));
+    assert_eq!((&read[2].as_ref().unwrap().data[..], reader.resume_positions()[&0]), (&b"last"[..], 3));
 
     // The handler's `?` nacks the unsealed message. On its second attempt, the handler acknowledges it explicitly.
     let mut subscriber = client.subscriber("s").keyring(opener.clone()).build().await.unwrap();
@@ -206,7 +206,7 @@ async fn use_the_sdk(cluster: &Cluster, path: &Path) {
     assert_eq!(texts, ["ENVELOPE_REQUIRED", "first", "last"]);
     client.publisher("t").build().await.unwrap().publish(Message::new("plain")).await.unwrap();
     subscriber.next().await.unwrap().unwrap().unwrap_err().ack().await.unwrap();
-    subscriber.try_close(Duration::from_secs(30)).await.unwrap();
+    subscriber.close(Duration::from_secs(30)).await.into_result().unwrap();
 
     use_sealed_streams(&client, keyring, opener).await;
 }

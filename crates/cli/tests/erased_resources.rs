@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;
 
 use crate::erasure::{Mark, found};
-use crate::support::{Cluster, OlderNode, eventually, shell};
+use crate::support::{Cluster, eventually, shell};
 
 /// A script that creates resources of many kinds. Each name in angle brackets is replaced by a marker: a random text
 /// that the test searches for in files. The changes of access control come last, because they make each node save its
@@ -136,15 +136,4 @@ fn no_file_and_no_later_backup_holds_a_text_of_a_deleted_resource() {
     restored.line("dev kill 1").ok();
     restored.line("dev restart 1").ok();
     assert!(restored.line("subscription get kept").ok().text().contains("new"));
-}
-
-#[test]
-fn an_erasure_warns_while_an_older_node_may_keep_deleted_resources() {
-    let cluster = Cluster::start(1);
-    let older = OlderNode::in_front_of(&cluster, "a5b0f98");
-    let erase = format!("--server {} cluster erase --wait", older.address);
-
-    assert_eq!(cluster.line(&format!("{erase} -o json")).ok().object()["may_leave_resources"], true);
-    let strict = cluster.line(&format!("{erase} --strict")).ok();
-    assert!(strict.err.contains("finish the upgrade, and erase again"), "{}", strict.err);
 }

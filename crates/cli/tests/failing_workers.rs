@@ -44,7 +44,7 @@ async fn one_broken_worker_among_four_makes_no_saga_compensate_and_few_requests_
     let once = &bus.create_saga("once", [step("notify").attempts(1)]).unwrap();
     let execute = async |id: u32| bus.execute_saga(once, &format!("once-{id}"), &()).await.unwrap().status;
     stream::iter(0..100).map(execute).buffer_unordered(8).count().await;
-    let progress = cluster.client().subscriptions().describe("shop.do.notify").await.unwrap().progress;
+    let progress = cluster.client().subscriptions().get("shop.do.notify").await.unwrap().progress;
     let failing = progress.into_values().flat_map(|it| it.consumers).filter(|it| it.state == ConsumerState::Failing);
     assert_eq!(Vec::from_iter(failing.map(|it| it.name)), ["broken"]);
 

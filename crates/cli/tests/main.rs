@@ -51,7 +51,7 @@ mod mirrored_features;
 mod mistakes;
 mod monitoring;
 mod neighbours;
-mod older_nodes;
+mod old_data;
 mod open_files;
 mod operations;
 mod operators;

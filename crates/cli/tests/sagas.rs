@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use crate::support::{Cluster, Running, eventually, page};
 use futures::future::join_all;
 use quorate_client::{
-    Bus, BusSettings, EventOptions, Expected, Message, MessageQuery, Reason, Saga, SagaState, SagaStatus, TaskOptions,
-    step,
+    Bus, BusSettings, EventOptions, Expected, Message, MessageQuery, Reason, Saga, SagaState, SagaStatus,
+    SubmitOptions, step,
 };
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -27,16 +27,12 @@ struct World {
 }
 
 impl World {
-    /// Starts a worker for all steps on a separate runtime, which the test can kill while it works. With `is_direct`,
-    /// the worker appends the sagas' states itself, like the workers of earlier releases.
-    fn worker(self: &Arc<Self>, cluster: &Cluster, is_direct: bool) -> Runtime {
+    /// Starts a worker for all steps on a separate runtime, which the test can kill while it works.
+    fn worker(self: &Arc<Self>, cluster: &Cluster) -> Runtime {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let world = Arc::clone(self);
         runtime.block_on(async move {
             let bus = Bus::open(cluster.client(), "shop", "orders").await.unwrap();
-            if is_direct {
-                bus.avoid_saga_service();
-            }
 
             let reserving = Arc::clone(&world);
             let releasing = Arc::clone(&world);
@@ -91,7 +87,7 @@ const ORDERS: u64 = 200;
 fn sagas_finish_while_workers_and_leaders_are_killed() {
     let cluster = Cluster::start(3);
     let world = Arc::new(World::default());
-    let mut workers: Vec<Runtime> = [false, true].map(|is_direct| world.worker(&cluster, is_direct)).into();
+    let mut workers = vec![world.worker(&cluster), world.worker(&cluster)];
 
     let runtime = Runtime::new().unwrap();
     let bus = runtime.block_on(async { Bus::open(cluster.client(), "shop", "till").await.unwrap() });
@@ -117,7 +113,7 @@ fn sagas_finish_while_workers_and_leaders_are_killed() {
         if round == 1 {
             cluster.run(&["dev", "kill", "leader"]).ok();
         }
-        workers.push(world.worker(&cluster, round % 2 == 1));
+        workers.push(world.worker(&cluster));
     }
     let ended = runtime.block_on(async { tokio::time::timeout(Duration::from_secs(120), all).await });
     let ended: Vec<SagaState> = ended.expect("all sagas end").unwrap();
@@ -290,12 +286,12 @@ async fn services_exchange_requests_events_and_tasks() {
 }
 
 async fn tasks_have_priorities_and_delays(cluster: &Cluster, users: &Bus) {
-    let now = TaskOptions::default();
-    let tomorrow = TaskOptions::default().delay(Duration::from_secs(86_400));
-    for (task, options) in [("tomorrow", tomorrow.priority(9)), ("normal", now), ("urgent", now.priority(5))] {
-        users.submit_task_with("print", task, options).await.unwrap();
+    let now = SubmitOptions::default;
+    let tomorrow = now().delay(Duration::from_secs(86_400));
+    for (task, options) in [("tomorrow", tomorrow.priority(9)), ("normal", now()), ("urgent", now().priority(5))] {
+        users.submit("print", task, options).await.unwrap();
     }
-    let refused = users.submit_task_with("print", "x", now.priority(10)).await.unwrap_err();
+    let refused = users.submit("print", "x", now().priority(10)).await.unwrap_err();
     assert!(refused.message().contains("priority"), "{refused}");
     let printed = cluster.run(&["sub", "shop.task.print", "--count", "2", "-o", "raw"]).ok().text();
     assert_eq!(printed, "\"urgent\"\n\"normal\"\n");

@@ -1,12 +1,11 @@
 //! Test fixtures: real clusters, started and stopped through `quorate dev`.
 
 mod kafka;
-mod older_node;
 mod ports;
 mod waiting;
 
 pub(crate) use kafka::Kafka;
-pub(crate) use older_node::OlderNode;
+pub(crate) use ports::first_port;
 pub(crate) use waiting::{at_least, eventually, reaches};
 
 use nix::sys::signal::{Signal, kill};
@@ -192,7 +191,7 @@ impl Cluster {
     pub(crate) fn start_with(nodes: usize, options: &[&str]) -> Cluster {
         let user = User::new();
         let count = nodes.to_string();
-        let port = ports::first_port().to_string();
+        let port = first_port().to_string();
         let start = ["dev", "--nodes", &count, "--first-port", &port, "--ephemeral", "--detach", "-o", "json"];
         let started = user.run(&[&start, options].concat()).ok().object();
         let nodes = started["nodes"].as_array().expect("a list of nodes").iter().map(Node::of).collect();

@@ -210,7 +210,7 @@ impl Checks {
         if let Some(differing) = retry("the replicas can't be compared", compare).await? {
             return Err(format!("replicas are not equal: {differing:?}"));
         }
-        let copies = retry("no status", || cluster.report()).await?.diverged_copies;
+        let copies = retry("no status", || cluster.status()).await?.diverged_copies;
         copies.first().map_or(Ok(()), |copy| {
             Err(format!("replicas are not equal: {} diverged on node {}", copy.name, copy.node_id))
         })

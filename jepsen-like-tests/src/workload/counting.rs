@@ -49,18 +49,18 @@ async fn count(
     let client = course.client()?;
     let mut statuses = Vec::new();
     for name in subscriptions {
-        statuses.push((*name, client.subscriptions().describe(*name).await?));
+        statuses.push((*name, client.subscriptions().get(*name).await?));
     }
     // Read last, so that the log start covers all lost messages.
     let logs = client.topics().get(topic).await?.partition_status;
     let mut counted = Vec::new();
     let mut is_complete = true;
-    for (name, details) in statuses {
-        for status in details.subscription.partition_status {
+    for (name, subscription) in statuses {
+        for status in subscription.partition_status {
             let log = logs.iter().find(|log| log.partition == status.partition && !log.unavailable);
             let (Some(log), Some(numbers)) = (log, status.numbers) else { return Ok(None) };
             let partition = status.partition;
-            let counters = Counters::of(&numbers, details.skipped[&status.partition]);
+            let counters = Counters::of(&numbers, subscription.skipped[&status.partition]);
             is_complete &= counters.backlog + numbers.dead_letters_waiting == 0 && counters.sum() >= log.end_offset;
             let log = log.log_start_offset..log.end_offset;
             let expected = expect(name, partition);

@@ -106,7 +106,7 @@ async fn execute(course: &RunState, name: &str, operation: TopicOperation) -> Re
             let update = TopicUpdate { labels: Some(labels(value)), ..TopicUpdate::default() };
             course.client()?.topics().update(name, update).await.map(Some)
         }
-        TopicOperation::Delete => course.client()?.topics().delete(name).await.map(|()| None),
+        TopicOperation::Delete => course.client()?.topics().delete(name).await.map(|_| None),
         TopicOperation::Look { .. } => course.client()?.topics().get(name).await.map(Some),
     }
 }

@@ -1,6 +1,6 @@
 //! Sagas of three steps whose handlers are slow, fail and hang. Some sagas have a short deadline, and some are started
 //! twice. Workers restart without waiting for their handlers, so their steps are redelivered while attempts are still
-//! running. At times, one of them appends the states itself, like the workers of earlier releases.
+//! running.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,9 +48,6 @@ async fn work(course: RunState, process: &'static str, mut looked: watch::Receiv
     let Ok(client) = course.client() else { return };
     loop {
         let bus = until_ok(|| open(client.clone())).await;
-        if process == "w2" && fastrand::bool() {
-            bus.avoid_saga_service();
-        }
         for (position, (action, compensation)) in STEPS.into_iter().enumerate() {
             let handler = |undo| {
                 let course = course.clone();

@@ -217,6 +217,6 @@ async fn read_finally(course: RunState) {
     until_ok(|| record_table(&course, "f1", "the last listing", list(&client))).await;
     until_ok(|| record_table(&course, "f1", "the log", read_log(&client))).await;
     let topics = client.topics();
-    let rewrites = until_ok(|| topics.describe(STORE)).await.cleanup.values().map(|it| it.rewrites).sum();
+    let rewrites = until_ok(|| topics.get(STORE)).await.cleanup.values().map(|it| it.rewrites).sum();
     course.recorder().remark("f1", Action::Store { store: StoreAction::Rewrites(rewrites) });
 }

@@ -71,7 +71,7 @@ async fn create(course: RunState) -> Result<(), ClientError> {
     client.subscriptions().create_if_missing(spec).await.map(drop)
 }
 
-/// Creates the route. It is refused while the cluster has older nodes, but still copies the earlier messages.
+/// Creates the route while faults happen. It also copies the earlier messages.
 async fn forward(course: RunState) {
     course.reached(Stage::Faults).await;
     while course.stage() <= Stage::Calm {

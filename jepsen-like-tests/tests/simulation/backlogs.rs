@@ -11,8 +11,8 @@ use super::scenario::{SECOND, Scenario, jobs, simulate};
 type Unsettled = BTreeMap<u64, (u32, Instant)>;
 
 async fn status(it: &Scenario, name: &str) -> (SubscriptionNumbers, Accuracy) {
-    let details = it.client.subscriptions().describe(name).await.unwrap();
-    (details.subscription.numbers(), details.accuracy())
+    let subscription = it.client.subscriptions().get(name).await.unwrap();
+    (subscription.numbers(), subscription.accuracy())
 }
 
 /// Asks until the count is exact. Each answer before must be what it claims to be.

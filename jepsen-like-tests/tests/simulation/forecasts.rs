@@ -20,9 +20,9 @@ async fn load(it: Scenario, topic: &'static str, job: Message) {
 
 /// The forecasts, the backlog and the lost messages of a subscription.
 async fn look(it: &Scenario, name: &str) -> (BacklogForecast, u64, u64) {
-    let details = it.client.subscriptions().describe(name).await.unwrap();
-    let numbers = details.subscription.numbers();
-    (details.forecast(), numbers.backlog_messages, numbers.lost_total)
+    let subscription = it.client.subscriptions().get(name).await.unwrap();
+    let numbers = subscription.numbers();
+    (subscription.forecast(), numbers.backlog_messages, numbers.lost_total)
 }
 
 #[track_caller]

@@ -77,8 +77,8 @@ fn a_subscription_that_never_had_a_worker_counts_a_compacted_message_as_lost() {
         scenario.compact("t").await;
 
         assert_eq!(scenario.offsets("t").await, [1]);
-        let details = scenario.client.subscriptions().describe("s").await.unwrap();
-        assert_eq!(details.subscription.numbers().lost_total, 1);
+        let subscription = scenario.client.subscriptions().get("s").await.unwrap();
+        assert_eq!(subscription.numbers().lost_total, 1);
     });
 }
 
@@ -100,8 +100,8 @@ fn a_removed_message_with_a_delay_counts_as_lost_unless_it_was_acknowledged() {
         scenario.compact("t").await;
 
         assert_eq!(scenario.offsets("t").await, [2]);
-        let details = client.subscriptions().describe("s").await.unwrap();
-        assert_eq!(details.subscription.numbers().lost_total, 1);
+        let subscription = client.subscriptions().get("s").await.unwrap();
+        assert_eq!(subscription.numbers().lost_total, 1);
     });
 }
 

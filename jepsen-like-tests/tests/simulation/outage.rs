@@ -72,8 +72,7 @@ async fn story(client: Client, shop: Arc<Shop>) {
         let publisher = &publisher;
         async move { _ = publisher.send(Message::new(data)).await.unwrap().await.unwrap() }
     };
-    let is_open =
-        || async { subscriptions.describe("billing").await.unwrap().progress[&0].breaker_open_since.is_some() };
+    let is_open = || async { subscriptions.get("billing").await.unwrap().progress[&0].breaker_open_since.is_some() };
 
     // A poison message without any other traffic.
     publish(POISON.to_owned()).await;

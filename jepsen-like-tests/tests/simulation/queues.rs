@@ -95,15 +95,18 @@ fn a_full_queue_refuses_publishers_until_messages_are_acknowledged() {
 }
 
 #[test]
-fn by_default_expired_jobs_stay_until_a_subscriber_connects() {
-    simulate(10, async |scenario| {
-        create(&scenario, Some(100), &["workers"]).await;
-        scenario.publish("jobs", jobs(100).into_iter().map(|job| job.expire_after(5 * SECOND)).collect()).await;
-        sleep(40 * SECOND).await;
-        assert_eq!(scenario.offsets("jobs").await.len(), 100);
-        let status = scenario.cleanup_until("jobs", |it| it.full).await;
-        assert!(status.why.contains("retention.expire_without_subscriber"), "{status:?}");
-    });
+fn without_expire_without_subscriber_expired_jobs_stay_until_a_subscriber_connects() {
+    simulate_at(
+        |scale| Scale { tick_ms: 10, expires_without_subscriber: false, ..scale },
+        async |scenario| {
+            create(&scenario, Some(100), &["workers"]).await;
+            scenario.publish("jobs", jobs(100).into_iter().map(|job| job.expire_after(5 * SECOND)).collect()).await;
+            sleep(40 * SECOND).await;
+            assert_eq!(scenario.offsets("jobs").await.len(), 100);
+            let status = scenario.cleanup_until("jobs", |it| it.full).await;
+            assert!(status.why.contains("retention.expire_without_subscriber"), "{status:?}");
+        },
+    );
 }
 
 #[test]
@@ -117,8 +120,8 @@ fn expired_jobs_leave_a_full_queue_without_a_subscriber() {
         sleep(40 * SECOND).await;
         assert_eq!(log_start(&scenario).await, 3_000);
         for name in ["first", "second"] {
-            let details = scenario.client.subscriptions().describe(name).await.unwrap();
-            let counts = (details.skipped_totals().expired, details.subscription.numbers().lost_total);
+            let subscription = scenario.client.subscriptions().get(name).await.unwrap();
+            let counts = (subscription.skipped_totals().expired, subscription.numbers().lost_total);
             assert_eq!(counts, (3_000, 0), "{name}");
         }
         scenario.publish("jobs", jobs(1)).await;

@@ -119,9 +119,9 @@ impl Scenario {
     pub(crate) async fn cleanup_until(&self, topic: &str, wanted: impl Fn(&CleanupStatus) -> bool) -> CleanupStatus {
         let began = Instant::now();
         loop {
-            let mut details = self.client.topics().describe(topic).await.unwrap();
-            let status = details.cleanup.remove(&0).unwrap_or_default();
-            if wanted(&status) && !details.topic.partition_status[0].unavailable {
+            let mut found = self.client.topics().get(topic).await.unwrap();
+            let status = found.cleanup.remove(&0).unwrap_or_default();
+            if wanted(&status) && !found.partition_status[0].unavailable {
                 return status;
             }
             assert!(status.activity != "failed", "the copies were wrong");

@@ -61,10 +61,10 @@ fn addressed(offsets: std::ops::Range<u64>) -> BTreeSet<(u64, u64)> {
 async fn assert_counted(scenario: &Scenario, messages: u64) {
     sleep(15 * SECOND).await;
     for number in 0..SUBSCRIPTIONS {
-        let details = scenario.client.subscriptions().describe(format!("s{number}")).await.unwrap();
-        let numbers = details.subscription.numbers();
-        let name = &details.subscription.name;
-        let counts = [numbers.acknowledged_total, details.skipped[&0].filtered, numbers.backlog_messages];
+        let subscription = scenario.client.subscriptions().get(format!("s{number}")).await.unwrap();
+        let numbers = subscription.numbers();
+        let name = &subscription.name;
+        let counts = [numbers.acknowledged_total, subscription.skipped[&0].filtered, numbers.backlog_messages];
         assert_eq!(counts, [messages / SUBSCRIPTIONS, messages - messages / SUBSCRIPTIONS, 0], "{name}");
     }
 }

@@ -68,7 +68,7 @@ async fn drain(client: &Client, subscriptions: Subscriptions, queue: &str, used:
     let done = Arc::<Mutex<BTreeSet<String>>>::default();
     let _running: JoinSet<()> =
         workers.iter().map(|worker| work(client.clone(), queue.to_owned(), *worker, Arc::clone(&done))).collect();
-    let progress = || async { subscriptions.describe(queue).await.unwrap().progress };
+    let progress = || async { subscriptions.get(queue).await.unwrap().progress };
     while progress().await.values().any(|it| it.consumers.len() < workers.len()) {
         sleep(Duration::from_millis(100)).await;
     }

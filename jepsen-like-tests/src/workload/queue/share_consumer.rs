@@ -68,8 +68,8 @@ async fn join(link: &mut Link, process: &str, role: Role) -> Option<(Uuid, Vec<i
     let subscribed_topic_names = Some(vec![TOPIC.to_owned()]);
     let request = ShareGroupHeartbeatRequest { group_id, member_id, subscribed_topic_names, ..Default::default() };
     let response = link.retry(&Target::Group(request.group_id.clone()), 1, &request).await;
-    // A node may not know yet that all nodes have the feature level, or that the cluster is closed.
-    let expected = [ErrorCode::UNSUPPORTED_VERSION, ErrorCode::GROUP_AUTHORIZATION_FAILED];
+    // A node may not know yet that the cluster is closed.
+    let expected = [ErrorCode::GROUP_AUTHORIZATION_FAILED];
     let assignment = response.inspect_err(|code| link.check("ShareGroupHeartbeat", *code, &expected)).ok()?.assignment;
     assignment?.topic_partitions.pop().map(|topic| (topic.topic_id, topic.partitions))
 }

@@ -166,7 +166,7 @@ impl Stream<'_> {
     /// Disconnects gracefully, abruptly, or after stalling with its messages in flight.
     async fn leave(&mut self, subscriber: Subscriber) {
         match fastrand::u8(..3) {
-            0 => subscriber.close(CLOSE_TIMEOUT).await,
+            0 => drop(subscriber.close(CLOSE_TIMEOUT).await),
             1 => drop(subscriber),
             _ => {
                 sleep(Duration::from_millis(fastrand::u64(500..4_000))).await;

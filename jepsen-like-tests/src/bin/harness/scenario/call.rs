@@ -46,7 +46,7 @@ impl Caller {
 
         match *words {
             ["get", topic] => _ = client.topics().get(topic).await?,
-            ["delete", topic] => client.topics().delete(topic).await?,
+            ["delete", topic] => _ = client.topics().delete(topic).await?,
             ["publish", topic, data] => {
                 let publisher = client.publisher(topic).delivery_timeout(timeout).build().await?;
                 publisher.publish(message(data)).await.map_err(|error| error.error().clone())?;

@@ -36,7 +36,7 @@ pub(super) async fn work(client: &Client, subscription: &str, concurrency: usize
         ended = jobs.run(concurrency, |job| handle(client.clone(), job)) => ended?,
         _ = terminated.recv() => {}
     }
-    Ok(jobs.try_close(SHUTDOWN_TIMEOUT).await?)
+    Ok(jobs.close(SHUTDOWN_TIMEOUT).await.into_result()?)
 }
 
 async fn handle(client: Client, job: Delivery) -> Outcome {
