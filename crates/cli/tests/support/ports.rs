@@ -21,7 +21,7 @@ static NEXT_PORT: LazyLock<Mutex<u16>> = LazyLock::new(|| Mutex::new(fastrand::u
 
 /// Returns the first port of a new cluster. Ports are taken in order, because a random port could belong to another
 /// cluster's killed node, which needs it again when it restarts.
-pub(super) fn first_port() -> u16 {
+pub(crate) fn first_port() -> u16 {
     let mut next = NEXT_PORT.lock();
     let first = if *next + PORTS_PER_CLUSTER > PORTS.end { PORTS.start } else { *next };
     *next = first + PORTS_PER_CLUSTER;

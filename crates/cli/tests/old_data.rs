@@ -1,0 +1,147 @@
+//! The data directories and backups of every release open with all their content. `old-data/write.py` wrote them, and
+//! describes what they hold.
+
+mod expected;
+mod nodes;
+
+use expected::Source;
+use nodes::{FOUNDERS, Nodes};
+use quorate_model::FEATURE_LEVEL;
+
+/// Defines tests that call the functions of the same names for one release.
+macro_rules! tests {
+    ($release:literal: $($test:ident),*) => {
+        $(#[test]
+        fn $test() {
+            super::$test($release);
+        })*
+    };
+}
+
+/// Defines a module for each release, with the tests that all must pass, and those in the brackets.
+macro_rules! releases {
+    ($($module:ident = $release:literal [$($further:ident),*];)*) => {
+        $(mod $module {
+            tests!($release: all_nodes_start, two_nodes_serve_until_the_third_returns $(, $further)*);
+        })*
+
+        #[test]
+        fn every_fixture_is_tested() {
+            let files = std::fs::read_dir(nodes::FIXTURES).expect("the fixtures");
+            let names = files.map(|file| file.expect("a file").file_name().into_string().expect("a name"));
+            let mut stored = Vec::from_iter(names.filter_map(|name| name.strip_suffix(".tar.xz").map(str::to_owned)));
+            let mut tested = [$($release),*];
+            stored.sort();
+            tested.sort_unstable();
+            assert_eq!(stored, tested);
+        }
+    };
+}
+
+releases! {
+    v0_1_level_1 = "0.1.0-level-1" [a_hold_is_refused, a_lost_node_is_replaced];
+    v0_1_level_2 = "0.1.0-level-2" [the_backup_is_restored];
+    v0_2 = "0.2.0" [the_backup_is_restored];
+    v0_3 = "0.3.0" [the_backup_is_restored];
+    v0_4 = "0.4.0" [the_backup_is_restored, a_hold_is_refused, a_lost_node_is_replaced];
+    v0_5 = "0.5.0" [the_backup_is_restored];
+}
+
+fn all_nodes_start(release: &'static str) {
+    let mut nodes = Nodes::unpack(release);
+    nodes.start(&FOUNDERS);
+    nodes.wait_healthy();
+
+    expected::compare(&nodes, Source::Directories);
+    accepts_writes(&nodes);
+    is_upgraded(&nodes);
+}
+
+/// Node 3 stopped first, so node 2 alone has the newest data.
+fn two_nodes_serve_until_the_third_returns(release: &'static str) {
+    let mut nodes = Nodes::unpack(release);
+    nodes.start(&[2, 3]);
+    nodes.wait_for_leaders();
+
+    expected::compare(&nodes, Source::Directories);
+    accepts_writes(&nodes);
+
+    nodes.start(&[1]);
+    is_upgraded(&nodes);
+}
+
+fn a_lost_node_is_replaced(release: &'static str) {
+    let mut nodes = Nodes::unpack(release);
+    nodes.start(&[1, 2]);
+    nodes.wait_for_leaders();
+
+    nodes.join_as_node_4();
+    nodes.line("node replace 3 4").ok();
+
+    is_upgraded(&nodes);
+    expected::compare(&nodes, Source::Directories);
+}
+
+fn a_hold_is_refused(release: &'static str) {
+    let mut nodes = Nodes::unpack(release);
+
+    // The second round would start if the first had raised the level.
+    for _ in 0..2 {
+        for output in nodes.run_to_their_end(&FOUNDERS, "cluster.hold_upgrade=true") {
+            output.fails(1, &["cluster.hold_upgrade", "finish-upgrade"]);
+        }
+    }
+
+    nodes.start(&FOUNDERS);
+    is_upgraded(&nodes);
+}
+
+fn the_backup_is_restored(release: &'static str) {
+    let mut nodes = Nodes::unpack(release);
+    let mut lost = vec!["node-1", "node-2", "node-3", "tier"];
+    let mut restore = "restore backup --skip-offsets 0".to_owned();
+    match release {
+        // Its backups have no keys, so the new cluster stays open.
+        "0.1.0-level-2" => std::fs::remove_file(nodes.path("admin.key")).expect("a key"),
+        // Its backups have no blobs, so the new cluster needs the old store.
+        "0.2.0" => restore += " --with-access",
+        _ => {
+            restore += " --with-access";
+            lost.push("blobs");
+        }
+    }
+    for directory in lost {
+        nodes.empty(directory);
+    }
+    // The new cluster has another certificate authority.
+    std::fs::remove_file(nodes.path("ca.pem")).expect("a certificate");
+    nodes.start(&FOUNDERS);
+    nodes.wait_healthy();
+
+    nodes.line(&restore).ok();
+
+    nodes.wait_healthy();
+    expected::compare(&nodes, Source::Backup);
+    accepts_writes(&nodes);
+}
+
+/// Uses an old subscription, and a new queue, which most releases didn't have.
+fn accepts_writes(nodes: &Nodes) {
+    nodes.line("pub a.orders --key anna new").ok();
+    assert_eq!(nodes.line("sub a.billing --count 1 -o json").ok().object()["data"], "new");
+
+    nodes.line("topic create new-jobs --queue").ok();
+    nodes.line("subscription create new-workers --topic new-jobs").ok();
+    nodes.line("pub new-jobs job").ok();
+    assert_eq!(nodes.line("sub new-workers --count 1 -o json").ok().object()["data"], "job");
+}
+
+/// Checks that the cluster is complete at today's level, and that replicas which replayed their logs equal those which
+/// loaded a checkpoint.
+fn is_upgraded(nodes: &Nodes) {
+    nodes.wait_healthy();
+    crate::support::eventually("the level has risen", || {
+        (nodes.line("cluster health -o json").object()["feature_level"] == FEATURE_LEVEL).then_some(())
+    });
+    nodes.line("cluster verify").ok();
+}
