@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""Upgrades three nodes under load with the feature level held, goes back, upgrades again and finishes."""
+"""Upgrades three nodes under load with the feature level held, goes back, upgrades again and finishes.
+
+The load comes from the commands and SDKs of the last release. `cargo xtask upgrade --take-back` runs this script.
+"""
 
 import argparse
 import re
@@ -12,30 +15,32 @@ from pathlib import Path
 
 from load import Load
 from nodes import PATIENCE_SECONDS, Cluster, Failure, require
+from sdk_clients import SdkClients
 
 TUTORIAL = Path(__file__).resolve().parents[2] / "docs/getting-started/tutorial.md"
 HOLD = "cluster.hold_upgrade=true"
 FINISH = "quorate cluster finish-upgrade"
-# A command of the newest feature level that has one, and that level.
-NEW_FEATURE = "access restrict-push-secrets"
-NEW_FEATURE_LEVEL = 5
 
 
 class Run:
-    def __init__(self, directory: Path, old: Path, new: Path) -> None:
+    def __init__(self, directory: Path, old: Path, new: Path, release: str) -> None:
         self.old, self.new = old, new
         self.cluster = Cluster(directory, 3)
         self.load = Load(self.cluster, old)
+        self.sdks = SdkClients(directory / "sdks", release, self.cluster.env)
         self.began = time.monotonic()
 
     def report(self, text: str) -> None:
         print(f"{time.monotonic() - self.began:4.0f} s  {text}", flush=True)
 
     def all_steps(self) -> None:
+        self.sdks.install()
+        self.report("the old SDKs are installed")
         for node in self.cluster.nodes.values():
             node.start(self.old)
         self.cluster.wait_until_healthy(self.old)
         self.load.start()
+        self.sdks.start("throughout")
         self.settle("the old version runs")
         level = self.upgrade()
         self.cluster.roll(self.old)
@@ -44,6 +49,10 @@ class Run:
         self.finish(level)
         self.load.stop()
         self.report(f"nothing is lost of {self.load.check(self.new)}")
+        self.report(f"the old SDKs have lost nothing: {self.sdks.stop()}")
+        self.sdks.start("afterwards")
+        self.sdks.wait_for_progress()
+        self.report(f"the old SDKs also start at the new version: {self.sdks.stop()}")
         self.refuse_old_version()
         self.follow_tutorial()
         self.load.check(self.old)
@@ -52,8 +61,9 @@ class Run:
 
     def settle(self, state: str) -> None:
         self.load.wait_for_cleanup()
+        self.sdks.wait_for_progress()
         self.cluster.run(self.new, "cluster verify")
-        self.report(f"{state}; the cleanup proceeds, and the replicas are equal")
+        self.report(f"{state}; the SDKs and the cleanup proceed, and the replicas are equal")
 
     def upgrade(self) -> int:
         """Returns the level that is held."""
@@ -62,10 +72,6 @@ class Run:
         require(health["upgrade_held"], f"the upgrade isn't held: {health}")
         text = self.cluster.run(self.new, "cluster health")
         require(FINISH in text, f"`cluster health` doesn't say how to finish: {text}")
-        if health["feature_level"] < NEW_FEATURE_LEVEL:
-            refused = self.cluster.attempt(self.new, NEW_FEATURE)
-            is_explained = "NOT_YET_SUPPORTED" in refused.stderr and FINISH in " ".join(refused.stderr.split())
-            require(refused.returncode != 0 and is_explained, f"a new feature doesn't say what enables it: {refused}")
         self.settle(f"the upgrade is held at level {health['feature_level']}")
         return int(health["feature_level"])
 
@@ -73,7 +79,6 @@ class Run:
         self.cluster.run(self.new, "cluster finish-upgrade")
         (health,) = self.cluster.objects(self.new, "cluster health --wait")
         require(health["feature_level"] > held_level and not health["upgrade_held"], f"not finished: {health}")
-        self.cluster.run(self.new, NEW_FEATURE)
         self.settle(f"the upgrade is finished at level {health['feature_level']}, without a restart")
 
     def refuse_old_version(self) -> None:
@@ -122,19 +127,21 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("old", type=Path, help="the quorate binary of the last release")
     parser.add_argument("new", type=Path, help="a quorate binary of the next feature level")
+    parser.add_argument("release", help="the commit of the last release, from which its SDKs are taken")
     arguments = parser.parse_args()
     for binary in [arguments.old, arguments.new]:
         if not shutil.which(binary.resolve()):
             parser.error(f"{binary} is not a program")
     directory = Path(tempfile.mkdtemp(prefix="quorate-take-back-"))
-    run = Run(directory, arguments.old.resolve(), arguments.new.resolve())
+    run = Run(directory, arguments.old.resolve(), arguments.new.resolve(), arguments.release)
     try:
         run.all_steps()
-    except (Failure, subprocess.TimeoutExpired) as failure:
+    except (Failure, subprocess.SubprocessError) as failure:
         print(f"failed: {failure}\nThe nodes' logs and data are in {directory}.", file=sys.stderr)
         return 1
     finally:
         run.load.stopping.set()
+        run.sdks.kill()
         run.cluster.kill()
     shutil.rmtree(directory)
     return 0

@@ -9,8 +9,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The latest release. Every later version must open its data and serve its clients.
-pub(crate) const RELEASED: &str = "1877a60";
+/// The latest release, 0.5.0. A rolling upgrade starts from it, and its SDKs must work with today's nodes.
+pub(crate) const RELEASED: &str = "afcd454c";
 
 /// Options of `cargo build` that build all versions alike, regardless of their profiles. They use cargo's default
 /// release optimisation, because link-time optimisation across crates takes minutes. `lto = "off"` would also prevent

@@ -7,20 +7,15 @@ use super::Operations;
 use crate::history::{Action, Counters, History, Phase};
 
 pub(super) fn check(history: &History, operations: &Operations<'_>) -> Vec<String> {
-    // Older versions don't count filtered, failed and expired messages.
-    let counts_all = !history.events.iter().any(|event| match &event.action {
-        Action::Fault { fault, .. } => fault.contains("upgrade"),
-        action => *action == Action::MixedVersions,
-    });
     let mut evidence = Vec::new();
     for event in &history.events {
         let Action::Counted { subscription, partition, log, counters, expected } = &event.action else { continue };
-        let mut problems = of_log(log, counters, counts_all);
+        let mut problems = of_log(log, counters);
         if operations.is_queue && counters.lost > 0 {
             problems.push("a queue has lost messages".to_owned());
         }
         match expected {
-            Some(expected) if counts_all && expected != counters => problems.push(format!("expected {expected:?}")),
+            Some(expected) if expected != counters => problems.push(format!("expected {expected:?}")),
             Some(_) => {}
             None => problems.extend(of_clients(operations, (subscription, *partition), counters)),
         }
@@ -31,10 +26,10 @@ pub(super) fn check(history: &History, operations: &Operations<'_>) -> Vec<Strin
 }
 
 /// Compares the counters with the offsets that the partition has assigned, and with those that it still keeps.
-fn of_log(log: &std::ops::Range<u64>, counters: &Counters, counts_all: bool) -> Vec<String> {
+fn of_log(log: &std::ops::Range<u64>, counters: &Counters) -> Vec<String> {
     let mut problems = Vec::new();
     let sum = counters.sum();
-    if counts_all && sum < log.end {
+    if sum < log.end {
         problems.push(format!("only {sum} of {} messages are counted", log.end));
     }
     // A message that retention removes while it is being settled counts as lost, too.
@@ -113,7 +108,6 @@ mod tests {
         ] {
             assert_eq!(complaints(script(), log, counters, None), expected, "{counters:?}");
         }
-        assert_eq!(complaints(script().remark(Action::MixedVersions), 0..2, one, None), 0);
     }
 
     #[test]

@@ -52,7 +52,7 @@ pub(crate) struct Arguments {
     /// The program that nodes run [default: the one next to this program].
     #[arg(long)]
     quorate: Option<PathBuf>,
-    /// An older `quorate` binary. The nodes start with it, and an extra fault upgrades them one by one.
+    /// The last release's `quorate`. The nodes start with it, and an extra fault upgrades them one by one.
     #[arg(long, value_name = "QUORATE")]
     upgrade_from: Option<PathBuf>,
     /// Closes the cluster after the upgrade, while clients continue with API keys. A client of the older version has no
@@ -154,12 +154,8 @@ pub(crate) fn chaos(arguments: &Arguments) -> Result<Verdict, String> {
 
 /// Refuses options that can't be used together.
 fn check_combinations(arguments: &Arguments) -> Result<(), String> {
-    let job = arguments.workload;
     if arguments.close && arguments.faults != "none" {
         return Err("--close needs --faults none: faults find leaders and replace nodes without an API key".to_owned());
-    }
-    if matches!(job, Job::Kafka | Job::Shares) && arguments.upgrade_from.is_some() {
-        return Err(format!("the workload {} can't begin on an older version: all nodes must know it", job.name()));
     }
     Ok(())
 }
@@ -193,15 +189,14 @@ fn plan(arguments: &Arguments, faults: Vec<Kind<RealWorld>>, logs: PathBuf) -> R
     let suspect_after_ms = SUSPECT_AFTER_MS;
 
     let older = arguments.upgrade_from.clone();
-    // Feature level 1 has no TLS between nodes, and the older version may have that level.
-    let encrypts = older.is_none() && seed.is_multiple_of(2);
+    // Closing a cluster begins with an open one, whose nodes don't encrypt.
+    let encrypts = !arguments.close && seed.is_multiple_of(2);
     if encrypts {
         print_line("nodes encrypt the connections between them")?;
     }
     // The fault `damaged-entries` finds entries by their content.
-    let encrypts_at_rest = older.is_none() && !encrypts && !names.contains(&DAMAGED_ENTRIES);
-    let variety =
-        Variety { threads: older.is_none().then_some(1 + (seed + 1) % 3), encrypts_at_rest, restores: seed % 4 >= 2 };
+    let encrypts_at_rest = !encrypts && !names.contains(&DAMAGED_ENTRIES);
+    let variety = Variety { threads: Some(1 + (seed + 1) % 3), encrypts_at_rest, restores: seed % 4 >= 2 };
     print_line(format!("{variety:?}"))?;
 
     Ok(Options { job, load, schedule, suspect_after_ms, encrypts, variety, nodes, quorate, older, logs: Some(logs) })

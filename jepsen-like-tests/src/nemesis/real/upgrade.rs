@@ -1,12 +1,10 @@
-//! Upgrades a cluster of an older version node by node, under load. One node is rolled back before the last one is
-//! upgraded, which must work. It is rolled back again at the end. Then the older version must refuse to serve, unless
-//! both versions have the same feature level.
+//! Upgrades a cluster of the last release node by node, under load. One node is rolled back before the last one is
+//! upgraded, which must work. It is rolled back again at the end, and then the older version must refuse to serve.
 
 use std::collections::VecDeque;
 
 use fastrand::Rng;
 use nix::sys::signal::Signal;
-use quorate_model::FEATURE_LEVEL;
 
 use super::{Begun, Kind, Nothing};
 use crate::nemesis::{Fault, Target};
@@ -72,15 +70,11 @@ fn begin(world: &mut RealWorld, rng: &mut Rng) -> Result<Begun, String> {
     let returning = most[0];
     let mut steps: VecDeque<Step> = most.iter().copied().map(Step::Forward).collect();
     steps.extend([Step::Back(returning), Step::Forward(*last), Step::Forward(returning)]);
-    // A rollback stays possible after an upgrade that does not raise the feature level.
-    let is_same_level = nodes.iter().find_map(|node| world.feature_level(*node)) == Some(FEATURE_LEVEL);
-    let rollback = if is_same_level { Step::Back(returning) } else { Step::TooLate(returning) };
-    steps.extend([rollback, Step::Forward(returning)]);
-    let refusal = is_same_level.then(|| "nothing, because the feature level is the same".to_owned());
+    steps.extend([Step::TooLate(returning), Step::Forward(returning)]);
     let detail = format!("nodes {nodes:?} upgraded in this order, node {returning} after going back once");
     let older_client = world.older_client()?;
     let next_ms = world.now_ms();
-    let upgrade = Upgrade { steps, stopping: None, refusing: None, refusal, next_ms, older_client, rounds: 0 };
+    let upgrade = Upgrade { steps, stopping: None, refusing: None, refusal: None, next_ms, older_client, rounds: 0 };
     Ok((Box::new(upgrade), detail))
 }
 

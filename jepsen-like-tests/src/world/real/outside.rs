@@ -170,14 +170,6 @@ impl RealWorld {
         seconds_of(date)
     }
 
-    /// The feature level in a node's metrics. `None`: the node did not respond, or is too old to report a level.
-    #[must_use]
-    pub fn feature_level(&self, node: u64) -> Option<u32> {
-        let metrics = self.http_get(node, "/metrics")?;
-        let (_, rest) = metrics.split_once("quorate_build_info{level=\"")?;
-        rest.split_once('"')?.0.parse().ok()
-    }
-
     /// The number of entries that wait for a repair on a node. `None`: the node did not respond.
     #[must_use]
     pub fn unreadable_entries(&self, node: u64) -> Option<u64> {
