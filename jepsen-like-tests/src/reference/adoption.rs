@@ -116,8 +116,8 @@ pub(super) fn adopt_earlier_removals(model: &mut Model, logs: &BTreeMap<TopicNam
 }
 
 /// Lets each lost total have the value of either order of a step and the removals that were seen just after it. For
-/// example, a message beyond a limit is lost if it is removed before a seek skips it, but not if it is removed later.
-/// A queue's count of removed unhandled jobs depends on that order too, because an older backup loses the count.
+/// example, a message beyond a limit is lost if it is removed before a seek skips it, but not if it is removed later. A
+/// queue's count of removed unhandled jobs depends on that order too.
 ///
 /// `model` has adopted the removals before the step. `followed` has applied only the step.
 pub(super) fn allow_later_removals(model: &mut Model, mut followed: Model) {

@@ -93,8 +93,8 @@ names! {
 }
 
 names! {
-    /// A way to continue in another cluster. `older-backup` restores a run that the command of 0.3.0 has written.
-    CopyMethod: Backup "backup", OlderBackup "older-backup", Mirror "mirror"
+    /// A way to continue in another cluster.
+    CopyMethod: Backup "backup", Mirror "mirror"
 }
 
 names! {

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::mismatch::Mismatch;
 use super::model::{Answer, Model, Rejection, TopicSettings};
-use super::operations::{Action, Consumer, CopyMethod, Filter, Name, Step, TopicName};
+use super::operations::{Action, Consumer, Filter, Name, Step, TopicName};
 use super::run::{NOTICE_TIME, Run};
 
 /// The time between two reads during a pause. Retention closes a segment in one period and removes it in the next, so
@@ -54,10 +54,8 @@ pub(super) fn changes_handled_messages(step: Step, before: &Model, after: &Model
         // A leader reopens the messages of unsent letters up to a second after the removal of their policy.
         Step::UpdateSubscription { .. } if reopens_handled_job(step, before, after) => true,
         _ => after.topics.keys().copied().any(|topic| {
-            let loses_record = matches!(step, Step::Copy { method: CopyMethod::OlderBackup, .. });
-            let had_record = before.records_handled(topic) && !loses_record;
             let needs_search = has_handled_message(after, topic) || has_fresh_redrive(after, topic);
-            after.records_handled(topic) && !had_record && needs_search
+            after.records_handled(topic) && !before.records_handled(topic) && needs_search
         }),
     }
 }

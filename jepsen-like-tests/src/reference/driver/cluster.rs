@@ -54,7 +54,12 @@ impl WorldHandle {
 /// Runs a client beside a new cluster until the client ends. Returns the simulated time in milliseconds.
 pub(crate) fn simulate(setup: Setup, client: impl AsyncFnOnce(Driver) + 'static) -> Result<u64, String> {
     let endpoint = Arc::new(Endpoint::default());
-    let mut settings = vec![format!("push.allowed_urls={URL_PREFIX}")];
+    let mut settings = vec![
+        format!("push.allowed_urls={URL_PREFIX}"),
+        // The model knows no callers' shares of a limit, and ends an expired message only when a consumer reaches it.
+        "limits.share_configured=false".to_owned(),
+        "retention.expire_without_subscriber=false".to_owned(),
+    ];
     settings.extend(setup.partitions_per_node.map(|limit| format!("limits.partitions_per_node={limit}")));
     let scale = Scale {
         nodes: setup.nodes,
@@ -248,11 +253,7 @@ impl Driver {
             format!("{:?} {senders:?}", promoted.map_err(|error| failure("a promotion that fails", error))?)
         } else {
             let store = Store::in_memory();
-            let options = backup::Options::default();
-            let created = match method {
-                CopyMethod::OlderBackup => Box::pin(backup::create_without_jobs(&source, &store, options)).await,
-                _ => Box::pin(backup::create(&source, &store, options)).await,
-            };
+            let created = Box::pin(backup::create(&source, &store, backup::Options::default())).await;
             created.map_err(|error| failure("a backup that fails", error))?;
             self.kill_nodes(source_nodes).await;
             let warnings = RefCell::new(String::new());

@@ -129,13 +129,7 @@ impl Driver {
         let in_topic = |message| pb::TransactionMessage { topic: topic.to_string(), partition, message: Some(message) };
         let transaction_id = messages.first().map(|first| marker_of(&first.data).number()).unwrap_or_default();
         let messages = messages.into_iter().map(in_topic).collect();
-        let request = pb::CommitTransactionRequest {
-            transaction_id,
-            messages,
-            hold,
-            refuse_long_delays: true,
-            ..Default::default()
-        };
+        let request = pb::CommitTransactionRequest { transaction_id, messages, hold, ..Default::default() };
         let response: pb::CommitTransactionResponse =
             self.connection.call("TransactionService/CommitTransaction", request).await?;
         Ok(response.handle)

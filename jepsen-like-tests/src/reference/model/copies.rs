@@ -1,11 +1,9 @@
 //! The rules for restarts, changes of leader, restores and promotions: what a cluster forgets.
 
-use std::collections::BTreeMap;
-
 use quorate_model::inventory::{Copied, Method, State as StateKind};
 
 use super::access::initial_grants;
-use super::{Answer, Entry, Model, Outcome, Place, Rejection, Skip, State, Subscription, unspecified_if};
+use super::{Answer, Model, Outcome, State, Subscription, unspecified_if};
 use crate::reference::operations::{Consumer, CopyMethod, Name, Role, TopicName};
 
 impl Model {
@@ -64,18 +62,13 @@ impl Model {
         // The copy of a message that waits for a full queue may be published twice.
         unspecified_if(TopicName::ALL.iter().any(|topic| self.may_receive(*topic)))?;
         unspecified_if(Name::ALL.iter().any(|name| self.has_overdue_occurrence(*name)))?;
-        // The command of 0.3.0 knows no schedules.
-        unspecified_if(self.topics.is_empty() || (method == CopyMethod::OlderBackup && !self.schedules.is_empty()))?;
+        unspecified_if(self.topics.is_empty())?;
 
-        if method == CopyMethod::OlderBackup {
-            self.forget_records()?;
-        }
         self.pause_what_is_stopped();
         if starts_paused {
             self.pause_senders();
         }
         self.forget_what_copies_cannot_say();
-        self.forget_ends_of_marks(method);
         let method = if method == CopyMethod::Mirror { Method::Mirror } else { Method::Backup };
         for kind in StateKind::ALL.iter().filter(|kind| kind.copied_by(method) != Copied::Yes) {
             self.leave_out(*kind);
@@ -131,66 +124,6 @@ impl Model {
                 entry.is_end_uncertain |= subscription.has_lost_ends || is_contradicted;
             }
         }
-    }
-
-    /// A redrive's marks are acknowledgements of a subscription, so an older backup loses their ends too. Its own copy
-    /// counts the marked letters as handled, but a present command exports them as messages that may have been skipped.
-    fn forget_ends_of_marks(&mut self, method: CopyMethod) {
-        let is_older = method == CopyMethod::OlderBackup;
-        for topic in self.topics.values_mut() {
-            topic.has_marks_without_ends |= is_older && topic.has_redrive_marks;
-            for message in topic.messages.values_mut() {
-                message.is_mark_uncertain = message.is_redriven && topic.has_marks_without_ends && !is_older;
-            }
-        }
-    }
-
-    /// The messages of a topic that count as handled in a copy without records: a subscription has settled them, and
-    /// its filter matches them. An older command can't tell whether such a message was skipped. A message that
-    /// has just been redriven is unhandled, as in every new record.
-    fn handled_by_positions(&self, name: TopicName) -> Result<Vec<Place>, Rejection> {
-        let mut handled = Vec::new();
-        for (place, message) in &self.topics[&name].messages {
-            if self.subscriptions_of(name).any(|it| it.has_fresh_redrive(*place)) {
-                continue;
-            }
-
-            let content = &message.content;
-            let matching = || self.subscriptions_of(name).filter(|it| it.filter.evaluate(content) == Some(true));
-            let is_certain = |it: &Subscription| it.entries.get(place).is_some_and(|entry| !entry.is_end_uncertain);
-            if message.is_redriven || matching().any(|it| it.has_handled(*place, content) && is_certain(it)) {
-                handled.push(*place);
-            } else {
-                let is_skipped = |entry: &Entry| matches!(entry.state, State::Skipped(_)) || entry.is_end_uncertain;
-                unspecified_if(matching().any(|it| it.entries.get(place).is_some_and(is_skipped)))?;
-            }
-        }
-        Ok(handled)
-    }
-
-    /// An older command copies only which messages are settled. Its copy lacks the records of ends and of handled
-    /// jobs, but must neither deliver a settled message again nor drop an unhandled one uncounted.
-    fn forget_records(&mut self) -> Result<(), Rejection> {
-        let recording = self.topics.keys().copied().filter(|name| self.records_handled(*name));
-        let handled = recording.map(|name| Ok((name, self.handled_by_positions(name)?)));
-        let handled: BTreeMap<TopicName, Vec<Place>> = handled.collect::<Result<_, Rejection>>()?;
-
-        for subscription in self.subscriptions.values_mut() {
-            subscription.totals.cancelled = 0;
-            subscription.has_lost_ends = true;
-            for entry in subscription.entries.values_mut().filter(|entry| entry.state == State::Cancelled) {
-                entry.state = State::Skipped(Skip::Start);
-            }
-        }
-        for (name, topic) in &mut self.topics {
-            topic.forget_removed_unhandled();
-            for (place, message) in &mut topic.messages {
-                message.is_recorded = handled.contains_key(name);
-                message.is_handled = handled.get(name).map_or(message.is_handled, |places| places.contains(place));
-                message.is_abandoned = false;
-            }
-        }
-        Ok(())
     }
 
     /// Forgets one kind of state. The match has no wildcard, so that a new kind can't stay out of the model.

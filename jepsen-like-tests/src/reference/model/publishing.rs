@@ -275,7 +275,6 @@ impl Model {
             is_recorded: self.records_handled(name),
             is_abandoned: false,
             is_redriven: false,
-            is_mark_uncertain: false,
             first_failed_ms: None,
             failed_ms: None,
             has_failed_in_queue: false,

@@ -177,7 +177,7 @@ impl Model {
                 return true;
             }
 
-            let may_be_hidden = message.is_mark_uncertain || entries().any(|(it, entry)| it.may_hide_end(entry));
+            let may_be_hidden = entries().any(|(it, entry)| it.may_hide_end(entry));
             (may_be_in_earlier_record || may_be_hidden) && handlers().all(|(it, entry)| it.may_hide_end(entry))
         })
     }

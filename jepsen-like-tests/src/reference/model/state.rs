@@ -118,8 +118,6 @@ pub(crate) struct Message {
     pub(crate) is_abandoned: bool,
     /// The message is a dead letter that a redrive has used.
     pub(crate) is_redriven: bool,
-    /// The redrive's mark still prevents a second redrive, but a new record may not count the letter as handled.
-    pub(crate) is_mark_uncertain: bool,
     /// When the message first became dead in a subscription. None of its dead letters is older.
     pub(crate) first_failed_ms: Option<u64>,
     /// The earliest time at which the message may last have become dead in a subscription.
@@ -216,8 +214,6 @@ pub(crate) struct Topic {
     pub(crate) has_removed_as_log: bool,
     /// A redrive has marked dead letters in the topic.
     pub(crate) has_redrive_marks: bool,
-    /// An older backup has copied those marks without their ends. A further copy can't tell them from skips.
-    pub(crate) has_marks_without_ends: bool,
 }
 
 impl Topic {
@@ -345,7 +341,7 @@ pub(crate) struct Subscription {
     pub(crate) filter: Filter,
     /// The filter has been changed, so the broker can't tell an acknowledged message from one that was skipped before.
     pub(crate) has_changed_filter: bool,
-    /// A seek to a snapshot or an older backup has made ends unknown. A copy forgets further ends then.
+    /// A seek to a snapshot has made ends unknown. A copy forgets further ends then.
     pub(crate) has_lost_ends: bool,
     pub(crate) dead_letters: Option<DeadLetterPolicy>,
     pub(crate) has_backoff: bool,

@@ -153,12 +153,23 @@ impl Model {
 
     fn check_destinations(&self, subscription: &Subscription) -> Result<(), Rejection> {
         let mut topics = [subscription.topic].into_iter().chain(subscription.destinations());
-        let has_own_letters = subscription.dead_letters.is_some_and(|policy| policy.topic == subscription.topic);
+        let letters = subscription.dead_letters.map(|policy| policy.topic);
+        let is_compacted = letters.and_then(|name| self.topics.get(&name)).is_some_and(|it| it.settings.is_compacted);
         only_one_of([
             topics.try_for_each(|topic| self.topic(topic).map(drop)),
-            refuse_if(has_own_letters, "INVALID_ARGUMENT"),
+            refuse_if(is_compacted || self.has_cycle_of_letters(subscription), "INVALID_ARGUMENT"),
             self.check_loops(subscription),
         ])
+    }
+
+    /// Whether dead-letter policies alone lead from a subscription back to its topic.
+    fn has_cycle_of_letters(&self, changed: &Subscription) -> bool {
+        let mut reached = BTreeSet::from_iter(changed.dead_letters.map(|policy| policy.topic));
+        for _ in TopicName::ALL {
+            let senders = self.subscriptions.values().filter(|sender| reached.contains(&sender.topic));
+            reached.extend(Vec::from_iter(senders.filter_map(|sender| Some(sender.dead_letters?.topic))));
+        }
+        reached.contains(&changed.topic)
     }
 
     /// Refuses a path of routes and dead-letter policies that leads back to a route's topic.
@@ -174,7 +185,7 @@ impl Model {
             reached.contains(&to)
         };
         refuse_if(all.iter().any(|it| it.route.is_some_and(|route| leads_to(route.to, it.topic))), "ROUTE_LOOP")?;
-        // A loop of dead-letter policies is accepted. Routes could pass a failing message around it without an end.
+        // A loop that leaves a route by its dead letters is accepted, and could pass a failing message around for ever.
         let mut routes = all.iter().filter(|it| it.route.is_some());
         unspecified_if(routes.any(|it| it.dead_letters.is_some_and(|policy| leads_to(policy.topic, it.topic))))
     }
@@ -281,7 +292,7 @@ impl Model {
         for (place, entry) in &mut subscription.entries {
             match is_later(*place) {
                 None => {}
-                // Only the record of cancellations still has a message before the position. An older backup lacks it.
+                // Only the record of cancellations still has a message before the position.
                 Some(is_later) if entry.state == State::Cancelled => entry.is_end_uncertain = !is_later,
                 Some(is_later) => *entry = Entry::new(if is_later { State::Open } else { State::Skipped(Skip::Start) }),
             }

@@ -72,11 +72,6 @@ impl Topic {
     pub(crate) fn most_removed_unhandled(&self) -> u64 {
         self.removed_unhandled + self.maybe_removed_unhandled
     }
-
-    pub(super) fn forget_removed_unhandled(&mut self) {
-        self.removed_unhandled = 0;
-        self.maybe_removed_unhandled = 0;
-    }
 }
 
 impl Model {
@@ -105,7 +100,6 @@ impl Model {
             maybe_removed_unhandled: 0,
             has_had_record: false,
             has_redrive_marks: false,
-            has_marks_without_ends: false,
             has_removed_as_log: false,
         };
         self.topics.insert(name, topic);
@@ -121,11 +115,16 @@ impl Model {
         unspecified_if(!topic.incoming.is_empty() && (settings.is_compacted || settings.is_tiered))?;
         // A schedule would stall in a topic that refuses its message.
         unspecified_if(settings.is_compacted && self.schedules.values().any(|it| it.topic == name))?;
+        // Dead letters with the same key would replace each other.
+        let starts_compaction = settings.is_compacted && !topic.settings.is_compacted;
+        let mut policies = self.subscriptions.values().filter_map(|subscription| subscription.dead_letters);
+        let compacts_letters = starts_compaction && policies.any(|policy| policy.topic == name);
         // If the growth exceeds a limit and the update is invalid too, the broker may give either reason.
         let wanted = partitions.saturating_sub(topic.partition_count());
-        let is_invalid = settings.check().is_err() || settings.is_keyed;
+        let is_invalid = settings.check().is_err() || settings.is_keyed || compacts_letters;
         unspecified_if(wanted > 0 && is_invalid && self.check_room_for_partitions(wanted).is_err())?;
         settings.check()?;
+        refuse_if(compacts_letters, "INVALID_ARGUMENT")?;
         // Partitions can be added but not removed, and a keyed topic keeps their number.
         refuse_if(partitions < topic.partition_count(), "INVALID_ARGUMENT")?;
         let added = partitions - topic.partition_count();
@@ -143,7 +142,8 @@ impl Model {
         // A topic that is no longer a queue forgets its count some time after its last job is gone.
         if topic.settings.is_queue && !settings.is_queue {
             topic.has_removed_as_log |= topic.most_removed_unhandled() > 0;
-            topic.forget_removed_unhandled();
+            topic.removed_unhandled = 0;
+            topic.maybe_removed_unhandled = 0;
         }
         topic.settings = settings;
         if added > 0 {
