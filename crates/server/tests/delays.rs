@@ -1,5 +1,4 @@
-//! A message whose delay exceeds its topic's retention is refused. But older clients can't resend the other messages of
-//! its batch or transaction, so for them the broker accepts the message and counts it.
+//! A message whose delay exceeds its topic's retention is refused, together with its batch or transaction.
 
 #![allow(clippy::unwrap_used)]
 
@@ -7,10 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use quorate_model::{Codec, PartitionId, Record, RecordBatchBuilder, TopicId};
 use quorate_proto::v1;
-use quorate_proto::v1::diagnostics_service_client::DiagnosticsServiceClient;
 use quorate_proto::v1::publish_stream_response::Outcome;
-use quorate_proto::v1::transaction_service_client::TransactionServiceClient;
-use tonic::Request;
+use quorate_proto::v1::stream_service_client::StreamServiceClient;
 
 use crate::nodes::{self, Cluster, create};
 
@@ -19,63 +16,57 @@ fn next_year() -> SystemTime {
     SystemTime::now() + Duration::from_hours(365 * 24)
 }
 
-async fn accepted_delays(address: &str) -> String {
-    let mut diagnostics = DiagnosticsServiceClient::new(nodes::channel(address).await);
-    let metrics = diagnostics.get_metrics(v1::GetMetricsRequest { node_id: 1 }).await.unwrap().into_inner().metrics;
-    metrics.lines().find_map(|line| line.strip_prefix("quorate_delays_beyond_retention_total ")).unwrap().to_owned()
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_in_which_only_some_delays_exceed_the_retention_is_refused_only_if_its_sdk_can_resend_the_others() {
+async fn a_batch_is_refused_if_one_of_its_delays_exceeds_the_retention() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
-    let id = nodes::watch_until(&address, |map| !map.cluster_id.is_empty()).await.cluster_id;
     let topic_id = create(&address, "jobs", 1).await.topic_id;
-    let is_stored = async |are_late: &[bool], names_cluster: bool| {
+    let publish = async |delivery_times_ms: &[u64]| {
         let mut batch = RecordBatchBuilder::new(PartitionId::new(TopicId::new(topic_id), 0), Codec::None, None);
-        for is_late in are_late {
+        for deliver_at_ms in delivery_times_ms {
             let mut record = Record::new(0, "", [], "job");
-            let due = next_year().duration_since(SystemTime::UNIX_EPOCH).unwrap();
-            record.options.deliver_at_ms = if *is_late { due.as_secs() * 1_000 } else { 0 };
+            record.options.deliver_at_ms = *deliver_at_ms;
             batch.push(record).unwrap();
         }
         let batch = batch.build().unwrap().bytes().clone();
-        let request = v1::PublishStreamRequest { sequence: 1, topic_id, partition: 0, batch };
-        let mut request = Request::new(futures::stream::iter([request]));
-        if names_cluster {
-            request.metadata_mut().insert("quorate-cluster-id", u64::from_str_radix(&id, 16).unwrap().into());
-        }
-        let mut responses = nodes::publisher(&address).await.publish_stream(request).await.unwrap().into_inner();
-        matches!(responses.message().await.unwrap().unwrap().outcome.unwrap(), Outcome::Appended(_))
+        let requests = futures::stream::iter([v1::PublishStreamRequest { sequence: 1, topic_id, partition: 0, batch }]);
+        let mut responses = nodes::publisher(&address).await.publish_stream(requests).await.unwrap().into_inner();
+        responses.message().await.unwrap().unwrap().outcome.unwrap()
     };
-    assert!(is_stored(&[false, true, false], false).await);
-    assert!(!is_stored(&[false, true, false], true).await);
-    assert!(!is_stored(&[true, true], false).await, "no valid message is lost");
-    assert_eq!(accepted_delays(&address).await, "1");
+
+    let late_ms = next_year().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() * 1_000;
+    let Outcome::Error(error) = publish(&[0, late_ms, 0]).await else { panic!("the batch was stored") };
+    assert_eq!((error.metadata["field"].as_str(), error.metadata["position"].as_str()), ("deliver_at", "1"));
+
+    let latest_ms = error.metadata["latest_ms"].parse().unwrap();
+    let Outcome::Appended(appended) = publish(&[0, latest_ms, 0]).await else { panic!("the batch was refused") };
+    assert_eq!(appended.base_offset, 0, "no message of the refused batch is stored");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_in_which_only_some_delays_exceed_the_retention_is_refused_only_with_refuse_long_delays() {
+async fn an_append_to_a_stream_is_refused_if_one_of_its_delays_exceeds_the_retention() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
-    create(&address, "jobs", 1).await;
-    let refusal = async |are_late: &[bool], refuse_long_delays: bool| {
-        let messages = are_late.iter().map(|is_late| v1::TransactionMessage {
-            topic: "jobs".to_owned(),
-            partition: None,
-            message: Some(v1::Message { deliver_at: is_late.then(|| next_year().into()), ..Default::default() }),
-        });
-        let request =
-            v1::CommitTransactionRequest { messages: messages.collect(), refuse_long_delays, ..Default::default() };
-        let mut transactions = TransactionServiceClient::new(nodes::channel(&address).await);
-        transactions.commit_transaction(request).await.err().map(|status| status.message().to_owned())
+    let retention = v1::Retention { age: Duration::from_hours(1).try_into().ok(), ..Default::default() };
+    let topic = v1::Topic { name: "events".to_owned(), keyed: true, retention: Some(retention), ..Default::default() };
+    let creation = v1::CreateTopicRequest { topic: Some(topic), ..Default::default() };
+    nodes::topics(&address).await.create_topic(creation).await.unwrap();
+
+    let late = v1::Message { deliver_at: Some(next_year().into()), ..nodes::message("late") };
+    let mut append = v1::AppendToStreamRequest {
+        topic: "events".to_owned(),
+        key: "order".to_owned(),
+        expected_version: "none".to_owned(),
+        events: vec![nodes::message("now"), late],
+        ..Default::default()
     };
-    assert_eq!(refusal(&[false, true, true], false).await, None);
-    for (are_late, is_strict) in [([false, true], true), ([true, true], false)] {
-        let message = refusal(&are_late, is_strict).await.unwrap();
-        assert!(message.contains("is longer than the topic's retention"), "{message}");
-    }
-    assert_eq!(accepted_delays(&address).await, "2");
+    let mut streams = StreamServiceClient::new(nodes::channel(&address).await);
+    let (_, _, facts) = nodes::refusal(&streams.append_to_stream(append.clone()).await.unwrap_err());
+    assert_eq!((facts["field"].as_str(), facts["position"].as_str()), ("deliver_at", "1"));
+
+    // The stream is still empty, so the expected version fits.
+    append.events.pop();
+    streams.append_to_stream(append).await.unwrap();
     cluster.stop().await;
 }

@@ -288,3 +288,15 @@ async fn get_and_list_messages_increment_the_messages_out_metric() {
     assert_eq!(total(&scrape(&metrics).await, "books", "messages_out"), Some(3.0));
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn get_metrics_returns_the_metrics_of_the_named_node() {
+    let cluster = Cluster::start(1).await;
+    let channel = nodes::channel(&cluster.place(1).client).await;
+    let mut diagnostics = v1::diagnostics_service_client::DiagnosticsServiceClient::new(channel);
+
+    let metrics = diagnostics.get_metrics(v1::GetMetricsRequest { node_id: 1 }).await.unwrap().into_inner().metrics;
+    assert!(metrics.contains("quorate_build_info{"), "{metrics}");
+    assert!(diagnostics.get_metrics(v1::GetMetricsRequest { node_id: 7 }).await.is_err());
+    cluster.stop().await;
+}

@@ -123,7 +123,7 @@ impl Session {
             expected_version,
             events: vec![change],
             request_id,
-            refuse_long_delays: true,
+            ..Default::default()
         };
         match self.handle_append_to_stream(request, deadline).await {
             Err(error) if error.reason() == Reason::VersionMismatch => {

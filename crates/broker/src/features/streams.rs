@@ -41,8 +41,7 @@ impl Session {
         request: v1::AppendToStreamRequest,
         deadline: Deadline,
     ) -> Result<v1::AppendToStreamResponse, ApiError> {
-        let v1::AppendToStreamRequest { topic, key, expected_version, events, request_id, refuse_long_delays } =
-            request;
+        let v1::AppendToStreamRequest { topic, key, expected_version, events, request_id, .. } = request;
         if !(1..=TRANSACTION_MESSAGES_MAX).contains(&events.len()) {
             let expected = format!("1 to {TRANSACTION_MESSAGES_MAX}");
             return Err(ApiError::invalid_length(Reason::InvalidArgument, "events", events.len(), &expected));
@@ -59,7 +58,7 @@ impl Session {
         let now_ms = self.cluster.env.wall_clock_ms();
         let mut events: Vec<_> = events.into_iter().map(|event| stream.event(event, now_ms)).collect();
         events.iter_mut().flatten().for_each(|event| self.check_provenance(&mut event.record));
-        let batches = validated_batches(&self.cluster, 0, "events", events, 0, refuse_long_delays).await?.batches;
+        let batches = validated_batches(&self.cluster, 0, "events", events).await?.batches;
         // A different partition means that the topic has just been recreated.
         let batch = batches.into_iter().find(|(partition, _)| *partition == stream.partition.id);
         let (_, batch) = batch.ok_or_else(|| ApiError::topic_not_found(&topic))?;

@@ -53,15 +53,6 @@ struct DelayLimit {
     age_ms: u64,
 }
 
-/// Counts the messages of one batch or transaction whose delay exceeds their topic's retention, and decides whether the
-/// request is refused for them.
-#[derive(Default)]
-pub(crate) struct LongDelays {
-    messages: u64,
-    too_long: u64,
-    first_error: Option<ApiError>,
-}
-
 impl<'a> TopicRules<'a> {
     pub(crate) fn of_topic(cluster: &Cluster, topic: &'a TopicState, origin: Origin) -> Self {
         Self::new(cluster, topic.id, &topic.name, topic.max_message_bytes, origin)
@@ -84,16 +75,15 @@ impl<'a> TopicRules<'a> {
         if latest_ms == 0 || self.effect(Rule::Delay) == Effect::None {
             return;
         }
-        self.limit_delays_without_refresh(cluster);
+        self.read_delay_limit(cluster);
         if self.check_delay(latest_ms).is_err() {
             // The retention may just have been lengthened at another node.
             self.map = Box::pin(cluster.fresh_map(Deadline::after(PEER_CALL_TIMEOUT))).await;
-            self.limit_delays_without_refresh(cluster);
+            self.read_delay_limit(cluster);
         }
     }
 
-    /// Like [`Self::limit_delays`], for a request that has just refreshed the cluster map.
-    pub(crate) fn limit_delays_without_refresh(&mut self, cluster: &Cluster) {
+    fn read_delay_limit(&mut self, cluster: &Cluster) {
         let age_ms = self.map.topic_by_id(self.topic).and_then(|topic| topic.retention.age_ms);
         self.delay_limit = age_ms.map(|age_ms| DelayLimit { now_ms: cluster.env.wall_clock_ms(), age_ms });
     }
@@ -186,24 +176,20 @@ impl<'a> TopicRules<'a> {
     }
 
     /// Checks a batch that its parser has accepted. Decodes it only if a rule of this topic needs its records.
-    /// `can_retry_rest` says whether the client expects a refusal for a long delay; see [`LongDelays::check`].
     pub(crate) async fn check_batch(
         mut self,
         cluster: &Cluster,
         batch: RecordBatch,
         partition: &Partition,
-        can_retry_rest: bool,
     ) -> Result<Checked<RecordBatch>, ApiError> {
         let has_lanes = batch.header().flags.lanes;
         let needs_records = |rule| match rule {
-            Rule::Delay => has_lanes && self.effect(rule) != Effect::None,
-            Rule::Tier => has_lanes && self.refuses(rule),
+            Rule::Delay | Rule::Tier => has_lanes && self.refuses(rule),
             Rule::Size | Rule::Compaction | Rule::KeyPlacement => self.refuses(rule),
             // The validators decode a batch within their own limit on memory.
             Rule::Schema => false,
         };
 
-        let mut delays = LongDelays::default();
         if Rule::ALL.into_iter().any(needs_records) {
             let mut records = batch.records()?;
             let latest_ms = records.iter().map(|record| record.options.deliver_at_ms).max().unwrap_or(0);
@@ -214,8 +200,6 @@ impl<'a> TopicRules<'a> {
                 records = batch.records()?;
             }
 
-            records.iter().for_each(|record| delays.add(&self, record));
-            delays.check(can_retry_rest)?;
             let faults = records.iter().map(|record| self.check(record, Some(partition)).err()).enumerate();
             let mut faults = faults.filter_map(|(position, fault)| Some((position, fault?)));
             match faults.next() {
@@ -223,7 +207,7 @@ impl<'a> TopicRules<'a> {
                     let others = faults.map(|(position, _)| position);
                     return Err(error.with_positions(&Vec::from_iter([first].into_iter().chain(others))));
                 }
-                Some((_, error)) => return Err(error),
+                Some((first, error)) => return Err(error.with("position", &first)),
                 None => {}
             }
             self.report_misplaced_keys(cluster, &records, partition.id.index, partition.count);
@@ -232,7 +216,6 @@ impl<'a> TopicRules<'a> {
         if self.refuses(Rule::Schema) {
             cluster.schemas.check_batch(&self.map, self.name.as_str(), &batch).await?;
         }
-        delays.count(cluster);
         Ok(Checked(batch))
     }
 
@@ -277,7 +260,7 @@ impl<'a> TopicRules<'a> {
             && match self.effect(rule) {
                 Effect::Refuse => true,
                 Effect::RefuseIfKeyed => self.topic.is_keyed(),
-                Effect::RefuseInParser | Effect::RefuseOrCount | Effect::Adapt | Effect::None => false,
+                Effect::RefuseInParser | Effect::Adapt | Effect::None => false,
             }
     }
 
@@ -304,43 +287,6 @@ impl ScreenedRules<'_> {
     pub(crate) fn accept(&self, record: Record, partition: Option<&Partition>) -> Result<Checked<Record>, ApiError> {
         self.0.check(&record, partition)?;
         Ok(Checked(record))
-    }
-}
-
-impl LongDelays {
-    /// Adds the request's next message.
-    pub(crate) fn add(&mut self, rules: &TopicRules<'_>, record: &Record) {
-        if rules.effect(Rule::Delay) == Effect::RefuseOrCount
-            && let Err(error) = rules.check_delay(record.options.deliver_at_ms)
-        {
-            self.too_long += 1;
-            self.first_error.get_or_insert(error.with("position", &self.messages));
-        }
-        self.messages += 1;
-    }
-
-    /// Counts a transaction's acks like valid messages, because a refusal would lose them too.
-    pub(crate) fn add_acks(&mut self, acks: usize) {
-        self.messages += acks as u64;
-    }
-
-    pub(crate) fn has_any(&self) -> bool {
-        self.too_long > 0
-    }
-
-    /// Refuses the request if it has a message whose delay exceeds its topic's retention. `can_retry_rest` says that
-    /// the client expects such a refusal, and then sends its valid messages again. A client of an older release would
-    /// lose those messages, so its request is refused only if it has no valid message.
-    pub(crate) fn check(&self, can_retry_rest: bool) -> Result<(), ApiError> {
-        let error = self.first_error.as_ref().filter(|_| can_retry_rest || self.too_long == self.messages);
-        error.cloned().map_or(Ok(()), Err)
-    }
-
-    /// Counts the long delays of a request that is accepted.
-    pub(crate) fn count(&self, cluster: &Cluster) {
-        if self.has_any() {
-            cluster.metrics.delays_beyond_retention.inc_by(self.too_long);
-        }
     }
 }
 
@@ -371,8 +317,7 @@ fn check_for_compaction(record: &Record) -> Result<(), ApiError> {
     Err(ApiError::new(reason, text).with("field", &field))
 }
 
-/// Refuses a message whose key belongs to another partition. Readers of a stream look only in the key's partition, and
-/// older SDKs know only the default partitioner.
+/// Refuses a message whose key belongs to another partition. Readers of a stream look only in the key's partition.
 fn check_placement(record: &Record, partition: &Partition) -> Result<(), ApiError> {
     let topic = partition.id.topic;
     let key = &record.ordering_key;

@@ -11,7 +11,6 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use quorate_consensus::Permit;
 use quorate_model::access::{Permission, Resource};
-use quorate_model::level::OWNERS_LEVEL;
 use quorate_model::{Appended, PartitionId, RecordBatch, TopicId};
 use tokio::task::unconstrained;
 use tokio::time::Instant;
@@ -132,12 +131,11 @@ impl Appender {
             permit = self.session.reserve_as(&self.fairness_key, batch.len_bytes())?;
             self.meters.charge(Resource::In, batch.len_bytes() - received);
         }
-        let scope = (cluster.map.current().writable_level() >= OWNERS_LEVEL).then_some(self.producer_scope);
         let batch = match self.session.publisher() {
             Some(publisher) => batch.published_by(&publisher)?,
             None => batch,
         };
-        Ok((Submission { partition, batch, scope, arrived, lock: self.locks.of(to) }, permit))
+        Ok((Submission { partition, batch, scope: self.producer_scope, arrived, lock: self.locks.of(to) }, permit))
     }
 
     /// Checks a client's batch: its checksum (which covers the partition), its structure, and each of its messages
@@ -152,10 +150,8 @@ impl Appender {
         if has_source_topic && batch.records()?.iter().any(|record| cluster.blobs.needs_registration(topic, record)) {
             cluster.blobs.register(cluster.map.current(), topic).await?;
         }
-        // An SDK before 0.3.0 can't send the valid messages of a refused batch again. Such an SDK is recognised by its
-        // requests, which lack the cluster's id.
         let rules = TopicRules::of_partition(cluster, partition, Origin::Batch);
-        let batch = rules.check_batch(cluster, batch, partition, self.session.names_cluster).await?;
+        let batch = rules.check_batch(cluster, batch, partition).await?;
         if has_source_topic { self.session.check_provenance_of_batch(batch, partition.id) } else { Ok(batch) }
     }
 

@@ -20,7 +20,6 @@ use crate::access::caller::Caller;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::metrics::calls::CallKind;
-use crate::routing::peers::CLUSTER_ID_HEADER;
 use crate::routing::router::Routing;
 use crate::session::{self, Session};
 
@@ -75,7 +74,6 @@ fn session_of<T>(broker: &Arc<Broker>, request: &Request<T>) -> Session {
     let connection = extensions.get().cloned();
     let http = extensions.get().cloned();
     Session::new(broker, Caller::of(request), connection, http, Deadline::of(metadata), Routing::of(metadata))
-        .naming_cluster(metadata.contains_key(CLUSTER_ID_HEADER))
 }
 
 /// Serves a unary call.

@@ -63,3 +63,24 @@ async fn a_missing_or_wrong_key_gets_401_with_a_www_authenticate_header() {
     }
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_is_refused_if_one_of_its_delays_exceeds_the_retention() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "jobs", 1).await;
+    let now = json!({"topic": "jobs", "message": {"data": "bm93"}});
+    let late = json!({"topic": "jobs", "message": {"data": "bGF0ZQ==", "deliver_at": "2200-01-01T00:00:00Z"}});
+
+    let messages = json!([now, late]);
+    let with_field = |value: bool| json!({"messages": messages, "refuse_long_delays": value});
+    for request in [json!({"messages": messages}), with_field(false), with_field(true)] {
+        let refused = post(&address, "/v1/transactions:commit", &request).await;
+        assert_eq!(refused.status, 400, "{request}: {}", refused.body);
+        assert!(refused.body.contains("is longer than the topic's retention"), "{}", refused.body);
+    }
+
+    let first = crate::nodes::publish(&address, "jobs", None, &["first"]).await;
+    assert_eq!(first[0].offset, 0, "no message of a refused transaction is stored");
+    cluster.stop().await;
+}

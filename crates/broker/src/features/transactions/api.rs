@@ -10,7 +10,6 @@ mod named_topics;
 pub(crate) mod pending;
 
 use prost::Message as _;
-use quorate_model::level::OWNERS_LEVEL;
 use quorate_model::partition::Acknowledged;
 use quorate_model::partition::commit::{self, transaction_key};
 use quorate_model::{AckId, Offset, Reason};
@@ -92,9 +91,8 @@ impl Session {
             self.check_provenance(&mut new.record);
             Ok(new)
         });
-        let acks = request.ack_ids.len();
         let TopicBatches { batches, positions } =
-            validated_batches(&self.cluster, placement, "messages", messages, acks, request.refuse_long_delays).await?;
+            validated_batches(&self.cluster, placement, "messages", messages).await?;
 
         // A retry gets the same primary partition, which deduplicates it.
         let primary = match (primary, batches.first()) {
@@ -129,7 +127,7 @@ impl Session {
     /// with an id that is prefixed with a subscription, because only a caller's name contains a colon.
     pub(crate) fn scoped_id(&self, id: &str) -> String {
         let map = self.cluster.map.current();
-        let caller = self.caller.identity(&map).filter(|_| map.writable_level() >= OWNERS_LEVEL);
+        let caller = self.caller.identity(&map);
         caller.map_or_else(|| id.to_owned(), |caller| format!("{caller}\0{id}"))
     }
 

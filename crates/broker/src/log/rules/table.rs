@@ -50,9 +50,6 @@ pub(super) enum Effect {
     RefuseInParser,
     /// Only a keyed topic refuses the message, because Kafka's producers choose partitions themselves.
     RefuseIfKeyed,
-    /// The whole request is refused if its client can handle that. Otherwise the message is stored, and counted in a
-    /// metric. See `LongDelays`.
-    RefuseOrCount,
     /// The message is changed so that it obeys the rule.
     Adapt,
     /// The rule isn't checked: either the message is stored anyway, or no message of this origin can break the rule.
@@ -76,8 +73,7 @@ impl Rule {
                 DeadLetter | CheckBack | Audit => Effect::None,
             },
             Self::Delay => match origin {
-                Publish | Blob => Effect::Refuse,
-                Batch | Transaction => Effect::RefuseOrCount,
+                Publish | Batch | Blob | Transaction => Effect::Refuse,
                 // These messages have no delay.
                 Kafka | Route | DeadLetter | CheckBack | Schedule | Audit => Effect::None,
             },

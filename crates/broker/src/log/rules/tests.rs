@@ -28,35 +28,12 @@ fn delayed(delay_ms: u64) -> Record {
 #[test]
 fn a_delay_is_refused_from_one_millisecond_past_the_retention() {
     let name = TopicName::parse("jobs").unwrap();
-    let rules = rules(&name, Origin::Publish);
-    assert!(rules.check(&delayed(5_000), None).is_ok());
-    let error = rules.check(&delayed(5_001), None).unwrap_err();
-    assert_eq!((error.fact("field"), error.fact("latest_ms")), (Some("deliver_at"), Some("1005000")));
-}
-
-#[test]
-fn a_long_delay_refuses_a_batch_with_valid_messages_only_if_its_client_can_send_them_again() {
-    let name = TopicName::parse("jobs").unwrap();
-    for origin in [Origin::Batch, Origin::Transaction] {
-        let refused_position = |delays_ms: &[u64], can_retry_rest| {
-            let mut delays = LongDelays::default();
-            delays_ms.iter().for_each(|ms| delays.add(&rules(&name, origin), &delayed(*ms)));
-            delays.check(can_retry_rest).err().map(|error| error.fact("position").unwrap().to_owned())
-        };
-        assert_eq!(refused_position(&[0, 9_000, 9_000], false), None);
-        assert_eq!(refused_position(&[0, 9_000, 9_000], true).as_deref(), Some("1"));
-        assert_eq!(refused_position(&[9_000, 9_000], false).as_deref(), Some("0"));
-        assert_eq!(refused_position(&[], false), None);
+    for origin in [Origin::Publish, Origin::Batch, Origin::Blob, Origin::Transaction] {
+        let rules = rules(&name, origin);
+        assert!(rules.check(&delayed(5_000), None).is_ok());
+        let error = rules.check(&delayed(5_001), None).unwrap_err();
+        assert_eq!((error.fact("field"), error.fact("latest_ms")), (Some("deliver_at"), Some("1005000")));
     }
-}
-
-#[test]
-fn an_older_clients_transaction_with_acks_is_not_refused_for_a_delay_beyond_the_retention() {
-    let name = TopicName::parse("reminders").unwrap();
-    let mut delays = LongDelays::default();
-    delays.add(&rules(&name, Origin::Transaction), &delayed(9_000));
-    delays.add_acks(1);
-    assert!(delays.check(false).is_ok() && delays.check(true).is_err());
 }
 
 #[test]

@@ -34,8 +34,8 @@ pub(super) struct Submission {
     pub(super) partition: Partition,
     pub(super) batch: Checked<RecordBatch>,
     /// The number that stands for the caller, and keeps its producer ids apart from equal ids of other callers; see
-    /// [`Append::of_client`]. Without it, a batch that has a producer id can't be merged with other batches.
-    pub(super) scope: Option<u64>,
+    /// [`Append::of_client`].
+    pub(super) scope: u64,
     pub(super) arrived: Instant,
     pub(super) lock: Arc<Mutex<()>>,
 }
@@ -66,18 +66,15 @@ impl Submission {
         let deadline = Deadline::after(REQUEST_TIME_MAX);
         let BatchHeader { count, crc, uncompressed_len, producer, .. } = *batch.header();
         let bytes = uncompressed_len as usize;
-        let may_merge = Arc::strong_count(&lock) == 1
-            && bytes <= SMALL_PUBLISH_BYTES
-            && count as usize <= SMALL_PUBLISH_MESSAGES
-            && (producer.is_none() || scope.is_some());
+        let may_merge =
+            Arc::strong_count(&lock) == 1 && bytes <= SMALL_PUBLISH_BYTES && count as usize <= SMALL_PUBLISH_MESSAGES;
 
         let locked = lock.lock().await;
         let key = MergeKey { topic: partition.id.topic, partition: Some(partition.id.index), routing };
         let alone = may_merge.then(|| cluster.append_alone(key));
         if let Some(None) = alone {
-            let part = |(stamp, scope)| MergedPart { scope, stamp, position: 0, count, crc };
-            let publish =
-                SmallPublish { records: batch.decode()?, bytes, producer: producer.zip(scope).map(part), deadline };
+            let part = |stamp| MergedPart { scope, stamp, position: 0, count, crc };
+            let publish = SmallPublish { records: batch.decode()?, bytes, producer: producer.map(part), deadline };
             match cluster.append_merged(key, &partition, publish).await {
                 Merged::Stored(_, appended) => return Ok(appended),
                 Merged::Unknown(error) => return Err(error),
@@ -85,7 +82,7 @@ impl Submission {
             }
         }
 
-        let append = Append::of_client(&partition, &batch, scope, cluster.env.wall_clock_ms(), arrived);
+        let append = Append::of_client(&partition, &batch, Some(scope), cluster.env.wall_clock_ms(), arrived);
         drop(batch);
         let mut appending = pin!(cluster.append(&partition, append, routing, OnElection::Fail, deadline));
         // The first poll enqueues the command. It is unconstrained, or it might yield before that.

@@ -65,7 +65,7 @@ impl Session {
             let text = format!("topic {} is keyed, and takes no batches of Kafka transactions", partition.topic);
             return Err(ApiError::new(Reason::InvalidArgument, text));
         }
-        let batch = topic_rules.check_batch(cluster, batch, partition, true).await?;
+        let batch = topic_rules.check_batch(cluster, batch, partition).await?;
         if names_blob && batch.records()?.iter().any(|record| cluster.blobs.needs_registration(topic, record)) {
             cluster.blobs.register(cluster.map.current(), topic).await?;
         }

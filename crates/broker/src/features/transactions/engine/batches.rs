@@ -7,7 +7,7 @@ use quorate_model::partition::commit::partition_in_transaction;
 use quorate_model::{PartitionId, Reason, Record, TopicName};
 
 use crate::features::schemas::engine::violation;
-use crate::log::rules::{LongDelays, Origin, TopicRules};
+use crate::log::rules::{Origin, TopicRules};
 use crate::platform::error::ApiError;
 use crate::platform::limits::TRANSACTION_DATA_BYTES;
 use crate::platform::partition::Partition;
@@ -33,19 +33,14 @@ pub(crate) struct TopicBatches {
 /// Checks the messages of a client's transaction, and builds its batches.
 ///
 /// `id` chooses the partitions of messages without a key. `list` is the name of the request's field with the messages,
-/// for errors. `acks` is the number of deliveries that the transaction also acknowledges. `refuses_long_delays` is the
-/// request's field `refuse_long_delays`.
+/// for errors.
 pub(crate) async fn validated_batches(
     cluster: &Cluster,
     id: u128,
     list: &'static str,
     messages: impl IntoIterator<Item = Result<New, ApiError>>,
-    acks: usize,
-    refuses_long_delays: bool,
 ) -> Result<TopicBatches, ApiError> {
-    let (by_partition, mut delays) = build(cluster, id, messages, Origin::Transaction).await?;
-    delays.add_acks(acks);
-    delays.check(refuses_long_delays)?;
+    let by_partition = build(cluster, id, messages, Origin::Transaction).await?;
     let map = cluster.map.current();
     for ((to, payload), (_, positions)) in by_partition.batches.iter().zip(&by_partition.positions) {
         let Some(topic) = map.topic_by_id(to.topic) else { continue };
@@ -59,7 +54,6 @@ pub(crate) async fn validated_batches(
             return Err(violation(&format!("{list}[{position}]"), why).with("position", position));
         }
     }
-    delays.count(cluster);
     Ok(by_partition)
 }
 
@@ -69,7 +63,7 @@ pub(crate) async fn routed_batches(
     id: u128,
     messages: impl IntoIterator<Item = Result<New, ApiError>>,
 ) -> Result<TopicBatches, ApiError> {
-    Ok(build(cluster, id, messages, Origin::Route).await?.0)
+    build(cluster, id, messages, Origin::Route).await
 }
 
 /// Assigns each message to a partition and builds the batches. A repeated request gets the same partitions.
@@ -78,8 +72,7 @@ async fn build(
     id: u128,
     messages: impl IntoIterator<Item = Result<New, ApiError>>,
     origin: Origin,
-) -> Result<(TopicBatches, LongDelays), ApiError> {
-    let mut delays = LongDelays::default();
+) -> Result<TopicBatches, ApiError> {
     let mut positions = Vec::new();
     let mut records = Vec::new();
     let mut by_partition: BTreeMap<PartitionId, usize> = BTreeMap::new();
@@ -97,16 +90,9 @@ async fn build(
 
         let mut rules = TopicRules::of_topic(cluster, &topic, origin);
         let record = rules.adapted(record);
+        rules.limit_delays(cluster, record.options.deliver_at_ms).await;
         rules.check(&record, named.as_ref()).map_err(place)?;
         rules.report_misplaced_keys(cluster, std::slice::from_ref(&record), index, count);
-        // The first delay beyond the limit has already refreshed this node's cluster map, so later messages don't wait
-        // for another refresh.
-        if delays.has_any() {
-            rules.limit_delays_without_refresh(cluster);
-        } else {
-            rules.limit_delays(cluster, record.options.deliver_at_ms).await;
-        }
-        delays.add(&rules, &record);
 
         let attributes: usize = record.attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
         bytes += record.data.len() + record.ordering_key.len() + attributes;
@@ -132,5 +118,5 @@ async fn build(
 
     let batches = positions.iter().zip(records).map(|((to, _), records)| Ok((*to, Payload::of(*to, records)?)));
     let batches = batches.collect::<Result<_, ApiError>>()?;
-    Ok((TopicBatches { batches, positions }, delays))
+    Ok(TopicBatches { batches, positions })
 }
