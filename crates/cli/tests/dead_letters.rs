@@ -1,40 +1,39 @@
-//! Dead-letter policies that are accepted with a warning, and the list of dead letters.
+//! Dead-letter policies that are refused, and the list of dead letters.
 
 use crate::support::{Cluster, eventually};
 
 #[test]
-fn a_compacted_dead_letter_topic_is_accepted_with_a_warning() {
+fn a_compacted_dead_letter_topic_is_refused_in_either_order_of_changes() {
     let cluster = Cluster::start(1);
-    let warnings = |line: &str| cluster.line(line).ok().err;
     for topic in ["jobs", "plain", "table --compact"] {
         cluster.line(&format!("topic create {topic}")).ok();
     }
-    let of_first = "topic table is compacted, so it keeps only the last dead letter of first per key";
-    assert!(warnings("subscription create first --topic jobs --dead-letter-topic table").contains(of_first));
-    assert!(!warnings("subscription create second --topic jobs --dead-letter-topic plain").contains("compacted"));
+    let compacted = ["INVALID_ARGUMENT", "topic table is compacted"];
+    cluster.line("subscription create mail --topic jobs --dead-letter-topic table").fails(1, &compacted);
+    cluster.line("subscription create mail --topic jobs --dead-letter-topic plain").ok();
+    cluster.line("subscription update mail --dead-letter-topic table").fails(1, &compacted);
 
-    let printed = warnings("topic update plain --compact");
-    assert!(printed.contains("dead letter of second") && !printed.contains("of first"), "{printed}");
-    assert!(warnings("subscription update second --dead-letter-topic table").contains("topic table is compacted"));
-    assert!(cluster.line("diagnose").ok().err.contains(of_first));
+    let in_use = ["INVALID_ARGUMENT", "subscription mail sends its dead letters to topic plain"];
+    cluster.line("topic update plain --compact").fails(1, &in_use);
+    cluster.line("topic update jobs --compact").ok();
 }
 
 #[test]
-fn a_cycle_of_dead_letter_policies_is_accepted_with_a_warning() {
+fn a_cycle_of_dead_letter_policies_is_refused() {
     let cluster = Cluster::start(1);
     for topic in ["a", "b", "c", "outside"] {
         cluster.line(&format!("topic create {topic}")).ok();
     }
-    let warnings = |from: &str, to: &str| {
-        cluster.line(&format!("subscription create of-{from} --topic {from} --dead-letter-topic {to}")).ok().err
+    let create = |from: &str, to: &str| {
+        cluster.line(&format!("subscription create of-{from} --topic {from} --dead-letter-topic {to}"))
     };
-    assert!(!warnings("a", "b").contains("circulate"));
-    assert!(!warnings("b", "c").contains("circulate"));
-    let printed = warnings("c", "a");
-    assert!(printed.contains("subscription of-b sends dead letters back to topic c"), "{printed}");
-    assert!(!warnings("outside", "a").contains("circulate"), "this policy is no part of the cycle");
-    let found = cluster.line("diagnose").ok().err;
-    assert!(found.contains("dead letters of of-a can return") && !found.contains("of of-outside can"), "{found}");
+    create("a", "b").ok();
+    create("b", "c").ok();
+    create("outside", "a").ok();
+    create("c", "a").fails(1, &["topic a would close a cycle", "subscription of-b sends dead letters back"]);
+
+    let update = cluster.line("subscription update of-b --dead-letter-topic outside");
+    update.fails(1, &["topic outside would close a cycle", "subscription of-a sends dead letters back"]);
 }
 
 #[test]

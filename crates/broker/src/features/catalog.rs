@@ -8,7 +8,6 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use quorate_model::access::{Caller as Identity, Permission as P, Role};
 use quorate_model::controls::ControlsChange;
-use quorate_model::level::AUDIT_DETAIL_LEVEL;
 use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
 use quorate_model::meta::details::SubscriptionCommand;
 use quorate_model::{
@@ -23,6 +22,14 @@ use crate::log::read::Start;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::session::Session;
+
+fn check_document_size(command: &CatalogCommand) -> Result<(), ApiError> {
+    let Some(bytes) = command.bytes.as_ref().map(Vec::len).filter(|bytes| *bytes > DOCUMENT_BYTES_MAX) else {
+        return Ok(());
+    };
+    let expected = format!("at most {DOCUMENT_BYTES_MAX} bytes for a snapshot, or a schema with all its revisions");
+    Err(ApiError::invalid(Reason::InvalidArgument, &command.name, &format!("{bytes} bytes"), &expected))
+}
 
 impl Session {
     /// The roles that are granted on exactly this name, each with its holder. The list is empty unless the caller may
@@ -64,16 +71,7 @@ impl Session {
         Box::pin(async move {
             let map = self.metadata();
             self.require(&|needs| catalog_needs(needs, &map, &command)).await?;
-            if let Some(bytes) = command.bytes.as_ref().map(Vec::len).filter(|bytes| *bytes > DOCUMENT_BYTES_MAX) {
-                let expected =
-                    format!("at most {DOCUMENT_BYTES_MAX} bytes for a snapshot, or a schema with all its revisions");
-                return Err(ApiError::invalid(
-                    Reason::InvalidArgument,
-                    &command.name,
-                    &format!("{bytes} bytes"),
-                    &expected,
-                ));
-            }
+            check_document_size(&command)?;
 
             let topic = match &command.change {
                 Some(ResourceChange::CreateSubscription(new)) => Some(new.topic),
@@ -84,13 +82,18 @@ impl Session {
             match &command.change {
                 Some(ResourceChange::RetireTopic(name)) => check_deletable(&self.cluster, name, deadline).await?,
                 Some(ResourceChange::CreateTopic(topic)) => created = Some(topic.name.clone()),
+                Some(ResourceChange::CreateSubscription(new)) => self.check_new_dead_letter_topic(new).await?,
+                Some(ResourceChange::UpdateSubscription(change)) => {
+                    let letters = change.dead_letter.as_ref().and_then(Option::as_ref).map(|policy| policy.topic);
+                    self.check_changed_dead_letter_topic(&change.name, letters).await?;
+                }
                 _ => {}
             }
 
             Box::pin(self.apply_grants(&mut command, deadline)).await?;
             let subscription = command.name.clone();
             let settings = topic.map(|topic| self.default_start(topic)).unwrap_or_default();
-            let command = match detail.filter(|_| map.writable_level() >= AUDIT_DETAIL_LEVEL) {
+            let command = match detail {
                 Some(detail) => MetaCommand::CatalogWithDetail(Box::new(command), detail),
                 None => SubscriptionCommand::Catalog(command).with_settings(controls, settings),
             };

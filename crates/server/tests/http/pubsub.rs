@@ -154,3 +154,26 @@ async fn a_push_config_is_created_changed_and_removed() {
     assert_eq!(pulled["receivedMessages"][0]["message"]["messageId"], published["messageIds"][0]);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cycle_of_dead_letter_policies_is_refused_at_a_creation_and_at_an_update() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    for topic in ["topics/orders", "topics/failed"] {
+        assert_eq!(call(&address, "PUT", topic, Json::Null).await.status, 200);
+    }
+    let orders = "projects/shop/topics/orders";
+    let failed = "projects/shop/topics/failed";
+    let billing = json!({"topic": orders, "deadLetterPolicy": {"deadLetterTopic": failed}});
+    assert_eq!(call(&address, "PUT", "subscriptions/billing", billing).await.status, 200);
+
+    let back = json!({"topic": failed, "deadLetterPolicy": {"deadLetterTopic": orders}});
+    let created = call(&address, "PUT", "subscriptions/repair", back.clone()).await;
+    assert_eq!(call(&address, "PUT", "subscriptions/repair", json!({"topic": failed})).await.status, 200);
+    let update = json!({"subscription": back, "updateMask": "deadLetterPolicy"});
+    let updated = call(&address, "PATCH", "subscriptions/repair", update).await;
+    for refused in [created, updated] {
+        assert!(refused.status == 400 && refused.body.contains("would close a cycle"), "{}", refused.body);
+    }
+    cluster.stop().await;
+}

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use quorate_model::access::Permission;
-use quorate_model::level::REWRITE_KINDS_LEVEL;
 use quorate_model::limits::REQUEST_ID_BYTES_MAX;
 use quorate_model::meta::cleanup::{CleanupChange, CleanupCommand};
 use quorate_model::meta::deduplication::TopicCommand;
@@ -37,7 +36,10 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::CompactTopicResponse, ApiError> {
         let cleanup = Some(CleanupChange { compacts: Some(true), compacts_now: true, ..CleanupChange::default() });
-        let update = TopicCommand::Update(TopicChange::new(TopicName::parse(&request.name)?));
+        let name = TopicName::parse(&request.name)?;
+        self.check_compaction_of_dead_letters(&name, cleanup).await?;
+
+        let update = TopicCommand::Update(TopicChange::new(name));
         self.change(&update.with_options(TopicOptions { cleanup, ..TopicOptions::default() }), deadline).await?;
         // A caller may poll the partitions' status next, so every leader must know the request before the response.
         self.cluster.wait_for_all_maps(deadline).await;
@@ -56,7 +58,7 @@ impl Session {
             let expected = format!("at most {REQUEST_ID_BYTES_MAX} bytes");
             return Err(ApiError::invalid_length(Reason::InvalidArgument, "request_id", id.len(), &expected));
         }
-        let command = if id.is_empty() || self.cluster.router.groups().level() < REWRITE_KINDS_LEVEL {
+        let command = if id.is_empty() {
             CleanupCommand::Erase { time_ms, every_ms, after: None }
         } else {
             CleanupCommand::EraseOnce { time_ms, every_ms, request: xxh3_64(id.as_bytes()) }

@@ -2,6 +2,7 @@
 //! subscription's start offsets are resolved before it is created.
 
 mod controls;
+mod dead_letters;
 mod redrive;
 mod seek;
 mod snapshot;
@@ -78,12 +79,11 @@ impl Session {
         let has_start = start.is_some();
         let start = subscriptions::convert::start(start)?;
         let topic = self.named_topic(&subscription.topic, "topic").await?;
-        subscriptions::convert::check_level(&subscription, &self.cluster.map.current())?;
 
         let mut controls = controls::change_of(&subscription, |_| true)?;
         controls.paused = subscription.paused.then_some(true);
         let controls = self.checked_controls(name.as_str(), Some(topic.id), controls).await?;
-        let mut settings = self.checked_settings(&subscription, &|_| true).await?;
+        let mut settings = controls::settings_of(&subscription, |_| true)?;
         settings.retain(|_, value| value.is_some());
         settings.extend(self.default_start(topic.id).into_iter().filter(|_| !has_start));
         let route = self.route(subscription.route).await?;
@@ -106,6 +106,7 @@ impl Session {
             labels: subscription.labels,
         };
         new.check()?;
+        self.check_new_dead_letter_topic(&new).await?;
         new.start = self.starts(&topic, start, deadline).await?;
 
         let command = match route {
@@ -187,9 +188,8 @@ impl Session {
 
         let name = SubscriptionName::parse(&given.name)?;
         let etag = convert::etag(&given.etag, "subscription.etag")?;
-        subscriptions::convert::check_level(&given, &self.cluster.map.current())?;
         let controls = self.checked_controls(name.as_str(), None, controls::change_of(&given, is_meant)?).await?;
-        let mut settings = self.checked_settings(&given, &is_meant).await?;
+        let mut settings = controls::settings_of(&given, is_meant)?;
 
         let ack_deadline =
             is_meant("ack_deadline").then(|| subscriptions::convert::ack_deadline_ms(given.ack_deadline));
@@ -203,6 +203,8 @@ impl Session {
             true => Some(self.dead_letter(given.dead_letter_policy).await?),
             false => None,
         };
+        let letters = dead_letter.as_ref().and_then(Option::as_ref).map(|policy| policy.topic);
+        self.check_changed_dead_letter_topic(&name, letters).await?;
         let route = if is_meant("route") { self.route(given.route).await? } else { None };
 
         let change = SubscriptionChange {

@@ -3,15 +3,13 @@
 use futures::stream::{self, StreamExt};
 use quorate_model::access::Permission;
 use quorate_model::diagnosis::TWO_REPLICAS_WARNING;
-use quorate_model::level::{CLUSTER_ID_LEVEL, DEDUPLICATION_WINDOW_LEVEL};
 use quorate_model::limits::{DEDUPLICATION_MS, REPLICATION_FACTOR_DEFAULT};
 use quorate_model::meta::cleanup::Cleanup;
 use quorate_model::meta::deduplication::TopicCommand;
 use quorate_model::meta::kafka_settings::KafkaSettings;
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::{
-    ClusterMap, Executed, MetaCommand, MetaReply, NewTopic, Reason, Retention, TopicChange, TopicName, TopicSettings,
-    TopicState,
+    Executed, MetaCommand, MetaReply, NewTopic, Reason, Retention, TopicChange, TopicName, TopicSettings, TopicState,
 };
 use quorate_proto::internal::{GetOffsetsRequest, GetOffsetsResponse};
 use quorate_proto::v1;
@@ -64,16 +62,13 @@ impl Session {
     }
 
     /// Waits until the cluster has an id, which it gets just after its initial voters have registered. Topics created
-    /// earlier have ids that may collide with another cluster's. A cluster that is being upgraded has no id, and isn't
-    /// waited for.
+    /// earlier have ids that may collide with another cluster's.
     pub(crate) async fn wait_for_cluster_id(&self, soon: Deadline) {
         if self.cluster.metadata_quorum().missing().is_some() {
             return;
         }
         let mut map = self.cluster.map.watch();
-        let is_upgraded_later =
-            |map: &ClusterMap| !map.metadata.replicas.is_empty() && map.writable_level() < CLUSTER_ID_LEVEL;
-        let _ = soon.limit(map.wait_for(|map| map.id.is_some() || is_upgraded_later(map))).await;
+        let _ = soon.limit(map.wait_for(|map| map.id.is_some())).await;
     }
 
     /// The retention of a topic that sets none.
@@ -144,7 +139,6 @@ impl Session {
         if topic.local_retention.is_some() {
             self.check_local_retention(&kafka, self.new_retention(&topic)?).await?;
         }
-        self.check_settings_level(Some(&kafka)).await?;
         let options = TopicOptions {
             window_ms: Some(window_ms).filter(|ms| *ms != DEDUPLICATION_MS),
             partitioner: partitioner(&topic)?.unwrap_or_default(),
@@ -235,18 +229,13 @@ impl Session {
         // Queue and compaction settings are changed relative to the present ones.
         let map = self.cluster.fresh_map(deadline).await;
         let present = map.topic(&topic.name).map(|it| map.topic_settings(it)).unwrap_or_default();
-        let mut change = topics::convert::change(&topic, update_mask.as_ref(), &present)?;
+        let change = topics::convert::change(&topic, update_mask.as_ref(), &present)?;
         let name = TopicName::parse(&topic.name)?;
         let etag = convert::etag(&topic.etag, "topic.etag")?;
         let window_ms = change.deduplication_window_ms;
-        // Below this feature level, the default window isn't stored. A client may send back the topic that it has read,
-        // and that must also work while the cluster is being upgraded.
-        if window_ms == Some(DEDUPLICATION_MS) && map.writable_level() < DEDUPLICATION_WINDOW_LEVEL {
-            change.deduplication_window_ms = None;
-        }
 
-        self.check_settings_level(change.kafka.as_ref()).await?;
         self.check_compaction_of_tier(&name, change.kafka.as_ref())?;
+        self.check_compaction_of_dead_letters(&name, change.cleanup).await?;
         if let Some(kafka) =
             change.kafka.as_ref().filter(|it| topic.local_retention.is_some() && it.local_retention(false).is_ok())
         {

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_model::access::{Permission, Permission as P};
-use quorate_model::level::{ASSIGNMENTS_LEVEL, CLEANUP_LEVEL, KAFKA_LIMITS_LEVEL, TIER_LEVEL};
 use quorate_model::meta::assigned::Assignment;
 use quorate_model::meta::cleanup::CleanupChange;
 use quorate_model::meta::deduplication::TopicCommand;
@@ -105,14 +104,16 @@ impl Session {
         mut assignment: Assignment,
         validate_only: bool,
     ) -> Result<Arc<TopicState>, ApiError> {
-        self.check_settings_level(options.kafka.as_ref()).await?;
         if let TopicCommand::Update(change) = &command {
             self.check_compaction_of_tier(&change.name, options.kafka.as_ref())?;
         }
-        if options.kafka.as_ref().is_some_and(KafkaSettings::is_compacted) && self.starts_compaction(&command).await {
+        if options.kafka.as_ref().is_some_and(KafkaSettings::is_compacted) && self.starts_compaction(&command) {
             options.cleanup = Some(CleanupChange { compacts: Some(true), ..CleanupChange::default() });
         }
-        if !self.may(Permission::ClusterOperate, "") || self.metadata().writable_level() < ASSIGNMENTS_LEVEL {
+        if let TopicCommand::Update(change) = &command {
+            self.check_compaction_of_dead_letters(&change.name, options.cleanup).await?;
+        }
+        if !self.may(Permission::ClusterOperate, "") {
             assignment.clear();
         }
         let adds_partitions = !matches!(command, TopicCommand::Update(TopicChange { partitions: None, .. }));
@@ -133,17 +134,6 @@ impl Session {
             }
         }
         Ok(topic)
-    }
-
-    /// Refuses settings that a node of an older version would ignore.
-    pub(super) async fn check_settings_level(&self, settings: Option<&KafkaSettings>) -> Result<(), ApiError> {
-        if settings.is_some_and(KafkaSettings::needs_limits_level) {
-            let map = self.cluster.fresh_map(self.deadline).await;
-            if map.writable_level() < KAFKA_LIMITS_LEVEL {
-                return Err(ApiError::not_yet_supported(KAFKA_LIMITS_LEVEL, &map));
-            }
-        }
-        Ok(())
     }
 
     /// Refuses a change that would make a topic compacted while it still has a local retention.
@@ -185,20 +175,16 @@ impl Session {
         let usable = self.cluster.tier.as_ref().ok_or_else(missing).and_then(|tier| tier.check_key(self.cluster.node));
         usable.map_err(|why| ApiError::new(Reason::Unsupported, format!("{FIELD}: {why}")).with("field", &FIELD))?;
         self.wait_for_cluster_id(self.deadline.for_election()).await;
-        let map = self.cluster.fresh_map(self.deadline).await;
-        if map.writable_level() < TIER_LEVEL { Err(ApiError::not_yet_supported(TIER_LEVEL, &map)) } else { Ok(()) }
+        Ok(())
     }
 
     /// Whether a command that sets `cleanup.policy=compact` also starts compaction. Earlier releases stored that policy
     /// without removing anything. So compaction doesn't start for a topic that already had the policy, nor for a caller
     /// who lacks the permission to remove messages.
-    async fn starts_compaction(&self, command: &TopicCommand) -> bool {
-        if matches!(command, TopicCommand::Create(_)) {
-            return self.cluster.fresh_map(self.deadline).await.writable_level() >= CLEANUP_LEVEL;
-        }
-        let (TopicCommand::Update(TopicChange { name, .. }), map) = (command, self.metadata()) else { return false };
-        map.writable_level() >= CLEANUP_LEVEL
-            && map.topic(name.as_str()).is_some_and(|topic| !map.kafka_settings(topic.id).is_compacted())
+    fn starts_compaction(&self, command: &TopicCommand) -> bool {
+        let TopicCommand::Update(TopicChange { name, .. }) = command else { return true };
+        let map = self.metadata();
+        map.topic(name.as_str()).is_some_and(|topic| !map.kafka_settings(topic.id).is_compacted())
             && self.may(Permission::TopicsErase, name.as_str())
     }
 

@@ -7,16 +7,16 @@ use quorate_kafka_wire::messages::delete_share_group_offsets_request::DeleteShar
 use quorate_kafka_wire::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
 use quorate_kafka_wire::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use quorate_kafka_wire::messages::{
-    AlterShareGroupOffsetsRequest, ApiVersionsRequest, ConsumerGroupHeartbeatRequest, DeleteGroupsRequest,
-    DeleteShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequest, JoinGroupRequest, ListGroupsRequest,
-    OffsetCommitRequest, ShareGroupDescribeRequest,
+    AlterShareGroupOffsetsRequest, ConsumerGroupHeartbeatRequest, DeleteGroupsRequest, DeleteShareGroupOffsetsRequest,
+    DescribeShareGroupOffsetsRequest, JoinGroupRequest, ListGroupsRequest, OffsetCommitRequest,
+    ShareGroupDescribeRequest,
 };
-use quorate_kafka_wire::{Api, ErrorCode, Field};
+use quorate_kafka_wire::{ErrorCode, Field};
 
 use super::{ACCEPT, GROUP, Member, TOPIC, configure, heartbeat, subscription};
 use crate::kafka::groups::at_coordinator;
-use crate::kafka::{Kafka, connect, one_node};
-use crate::nodes::{Cluster, eventually, publish};
+use crate::kafka::{Kafka, one_node};
+use crate::nodes::{eventually, publish};
 
 /// The start and the lag in each partition.
 async fn positions(client: &mut Kafka) -> Vec<(i64, i64)> {
@@ -134,14 +134,17 @@ async fn a_share_group_and_a_consumer_group_cannot_have_one_id() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_level_4_offers_no_share_groups() {
-    let mut cluster = Cluster::prepare(1);
-    cluster.start_node_of_level(1, 4).await;
-    let versions = eventually("the node serves Kafka's clients", async || {
-        connect(&cluster.place(1).client).await.call(3, &ApiVersionsRequest::default()).await.ok()
-    });
-    assert!(versions.await.api_keys.iter().all(|api| api.api_key != Api::ShareFetch.key()));
-    let refused = connect(&cluster.place(1).client).await.call(1, &heartbeat(GROUP, "a", 0)).await.unwrap();
-    assert_eq!(refused.error_code, ErrorCode::UNSUPPORTED_VERSION);
+async fn kafka_settings_cannot_give_a_share_group_a_compacted_dead_letter_topic() {
+    use crate::kafka::admin::settings::alter;
+
+    let (cluster, _, mut client) = one_node(&[TOPIC, "table"]).await;
+    for (name, value) in [("errors.deadletterqueue.group.enable", "true"), ("cleanup.policy", "compact")] {
+        assert_eq!(alter(&mut client, "table", name, 0, value).await, ErrorCode::NONE);
+    }
+    let (code, message) = configure(&mut client, GROUP, &[("errors.deadletterqueue.topic.name", "table")]).await;
+    assert!(code == ErrorCode::INVALID_CONFIG && message.contains("isn't compacted"), "{code:?}: {message}");
+
+    Member::join(&cluster, GROUP, "a").await;
+    assert_eq!(alter(&mut client, "workers.jobs.dlq", "cleanup.policy", 0, "compact").await, ErrorCode::INVALID_CONFIG);
     cluster.stop().await;
 }

@@ -3,7 +3,6 @@
 
 use quorate_model::access::Permission;
 use quorate_model::controls::ControlsChange;
-use quorate_model::level::{CONTROLS_LEVEL, JOBS_LEVEL, SETTINGS_LEVEL};
 use quorate_model::meta::details::SubscriptionCommand;
 use quorate_model::meta::numbered::{Setting, SettingsChange};
 use quorate_model::saga::bus_of;
@@ -76,22 +75,15 @@ impl Session {
     }
 
     /// Checks a change of a subscription's controls. `new_topic` is set for a creation. Returns `None` if the change
-    /// has no effect, so that the command needs no newer feature level.
+    /// has no effect.
     pub(crate) async fn checked_controls(
         &self,
         name: &str,
         new_topic: Option<TopicId>,
         change: ControlsChange,
     ) -> Result<Option<ControlsChange>, ApiError> {
-        let sets_nothing = !change.sets_any();
-        if change == ControlsChange::default() || (sets_nothing && new_topic.is_some()) {
+        if change == ControlsChange::default() || (!change.sets_any() && new_topic.is_some()) {
             return Ok(None);
-        }
-        if self.cluster.map.current().writable_level() < CONTROLS_LEVEL {
-            let map = self.cluster.fresh_map(self.deadline).await;
-            if map.writable_level() < CONTROLS_LEVEL {
-                return if sets_nothing { Ok(None) } else { Err(ApiError::not_yet_supported(CONTROLS_LEVEL, &map)) };
-            }
         }
         change.applied_to(&Default::default()).check(false).map_err(MetaRejected::from)?;
         if let Some(Some(push)) = &change.push {
@@ -109,47 +101,6 @@ impl Session {
             })?;
         }
         Ok(Some(change))
-    }
-
-    /// Parses the numbered settings that `is_meant` selects. Removing them needs no newer feature level.
-    pub(super) async fn checked_settings(
-        &self,
-        given: &v1::Subscription,
-        is_meant: &(dyn Fn(&'static str) -> bool + Sync),
-    ) -> Result<SettingsChange, ApiError> {
-        let mut change = SettingsChange::new();
-        if is_meant("max_deliveries_per_second") {
-            let limit = u64::from(given.max_deliveries_per_second);
-            change.insert(Setting::MaxDeliveriesPerSecond, (limit > 0).then_some(limit));
-        }
-
-        if let Some(route) = given.route.as_ref().filter(|_| is_meant("route")) {
-            let skip = route.skip_unhealthy;
-            let strategy = route.strategy();
-            if skip.is_some() && !matches!(strategy, v1::RouteStrategy::Unspecified | v1::RouteStrategy::First) {
-                let expected = "ROUTE_STRATEGY_FIRST, because route.skip_unhealthy is set";
-                return Err(ApiError::invalid(
-                    Reason::InvalidArgument,
-                    "route.strategy",
-                    strategy.as_str_name(),
-                    expected,
-                ));
-            }
-            let age = |age| convert::duration_ms(age, "route.skip_unhealthy.max_backlog_age", 0..=u64::MAX);
-            change.insert(Setting::MaxBacklogAgeMs, skip.and_then(|it| it.max_backlog_age).map(age).transpose()?);
-            change.insert(Setting::SkipUnhealthy, skip.map(|_| 1));
-        }
-
-        if self.cluster.map.current().writable_level() < SETTINGS_LEVEL {
-            if change.values().all(Option::is_none) {
-                return Ok(SettingsChange::new());
-            }
-            let map = self.cluster.fresh_map(self.deadline).await;
-            if map.writable_level() < SETTINGS_LEVEL {
-                return Err(ApiError::not_yet_supported(SETTINGS_LEVEL, &map));
-            }
-        }
-        Ok(change)
     }
 
     /// Converts a subscription to protobuf. Also reports a push URL that this node doesn't allow.
@@ -178,6 +129,32 @@ pub(super) fn change_of(
     Ok(ControlsChange { paused: None, breaker: breaker.transpose()?, push: push.transpose()?, keeps_key })
 }
 
+/// Parses the numbered settings that `is_meant` selects.
+pub(super) fn settings_of(
+    given: &v1::Subscription,
+    is_meant: impl Fn(&'static str) -> bool,
+) -> Result<SettingsChange, ApiError> {
+    let mut change = SettingsChange::new();
+    if is_meant("max_deliveries_per_second") {
+        let limit = u64::from(given.max_deliveries_per_second);
+        change.insert(Setting::MaxDeliveriesPerSecond, (limit > 0).then_some(limit));
+    }
+
+    if let Some(route) = given.route.as_ref().filter(|_| is_meant("route")) {
+        let skip = route.skip_unhealthy;
+        let strategy = route.strategy();
+        if skip.is_some() && !matches!(strategy, v1::RouteStrategy::Unspecified | v1::RouteStrategy::First) {
+            let expected = "ROUTE_STRATEGY_FIRST, because route.skip_unhealthy is set";
+            return Err(ApiError::invalid(Reason::InvalidArgument, "route.strategy", strategy.as_str_name(), expected));
+        }
+        let age = |age| convert::duration_ms(age, "route.skip_unhealthy.max_backlog_age", 0..=u64::MAX);
+        change.insert(Setting::MaxBacklogAgeMs, skip.and_then(|it| it.max_backlog_age).map(age).transpose()?);
+        change.insert(Setting::SkipUnhealthy, skip.map(|_| 1));
+    }
+
+    Ok(change)
+}
+
 impl Session {
     /// The settings that go with an update of a subscription's retry policy; `policy` is `None` if it is removed.
     ///
@@ -200,6 +177,6 @@ impl Session {
         });
         let is_meant = of_step.is_some_and(|it| is_alone || policy != Some(&it.retry));
         let change = (Setting::RetriesSteps, policy.map(|_| 1));
-        Ok((is_meant && map.writable_level() >= JOBS_LEVEL).then_some(change).into_iter().collect())
+        Ok(is_meant.then_some(change).into_iter().collect())
     }
 }

@@ -191,7 +191,7 @@ impl Session {
     /// If the caller may not see the group.
     pub fn share_settings<'a>(&'a self, group: &'a str) -> BoxFuture<'a, Result<ShareSettings, ApiError>> {
         Box::pin(async move {
-            self.check_share_group(group)?;
+            super::check_group_id(group)?;
             self.require_on(Permission::SubscriptionsGet, group).await?;
             Ok(GroupSettings::of(&self.cluster.map.current(), group).0)
         })
@@ -226,7 +226,7 @@ impl Session {
         validate_only: bool,
     ) -> BoxFuture<'a, Result<(), ApiError>> {
         Box::pin(async move {
-            self.check_share_group(group)?;
+            super::check_group_id(group)?;
             self.require_on(Permission::SubscriptionsUpdate, group).await?;
 
             // Tools write back all values that they have read. A value that only came from a subscription is no change,
@@ -248,7 +248,7 @@ impl Session {
                 self.require_on(Permission::SubscriptionsUpdate, subscription.name.as_str()).await?;
             }
             if let Some(name) = changes.get(DEAD_LETTER_TOPIC).and_then(Option::as_deref).filter(|it| !it.is_empty()) {
-                self.check_dead_letter_topic(name, &present).await?;
+                self.check_dead_letter_topic(group, name, &present).await?;
             }
             if validate_only {
                 return Ok(());
@@ -264,6 +264,7 @@ impl Session {
 
     async fn check_dead_letter_topic(
         &self,
+        group: &str,
         name: &str,
         subscriptions: &[Arc<SubscriptionInfo>],
     ) -> Result<(), ApiError> {
@@ -272,12 +273,19 @@ impl Session {
         self.require_on(Permission::TopicsPublish, name).await?;
         let map = self.cluster.map.current();
         let is_enabled = |id| map.kafka_settings(id).0.get(TAKES_DEAD_LETTERS).is_some_and(|it| it == "true");
+        let is_new = GroupSettings::of(&map, group).dead_letter_topic() != Some(name);
         match map.topic(name).filter(|topic| is_enabled(topic.id)) {
             None => invalid(&format!("an existing topic with {TAKES_DEAD_LETTERS}=true")),
             Some(topic) if subscriptions.iter().any(|it| it.topic == topic.id) => {
                 invalid("a topic that the group doesn't consume")
             }
-            Some(_) => Ok(()),
+            Some(topic) if is_new && map.cleanup(topic.id).compacts => invalid("a topic that isn't compacted"),
+            Some(topic) => {
+                for subscription in subscriptions {
+                    self.check_changed_dead_letter_topic(&subscription.name, Some(topic.id)).await?;
+                }
+                Ok(())
+            }
         }
     }
 
