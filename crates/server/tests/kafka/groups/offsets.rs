@@ -157,23 +157,41 @@ async fn one_team_cannot_use_up_a_coordinators_memory_with_committed_offsets() {
     let commit = Member::outsider("a.billing").commit(&[("a.orders", 0, 1)]);
     assert_eq!(codes(&mut clients[0], 8, &commit).await, [ErrorCode::NONE]);
 
-    // Setting offsets through the native API isn't refused when the caller exceeds its part of the coordinator's memory
-    // for offsets. It only causes a notice.
-    let groups = v1::consumer_group_service_client::ConsumerGroupServiceClient::new(nodes::channel(&address).await);
+    assert_seeks_have_the_same_share(&address, &admin, first, names.take(200).collect()).await;
+    cluster.stop().await;
+}
+
+/// Team `b` has nearly used up its share of a coordinator. `stored` is one of its groups there, and `names` are unused
+/// names of groups with the same coordinator.
+async fn assert_seeks_have_the_same_share(address: &str, admin: &str, stored: String, names: Vec<String>) {
+    let groups = v1::consumer_group_service_client::ConsumerGroupServiceClient::new(nodes::channel(address).await);
     let seek = async |secret: &str, name: String, topic: &str| {
         let position = nodes::position(v1::position::Position::Offset(0));
         let positions = vec![v1::ConsumerGroupPosition { topic: topic.to_owned(), partition: None, position }];
         let request = with_key(secret, v1::SetConsumerGroupOffsetsRequest { name, positions, dry_run: false });
         groups.clone().set_consumer_group_offsets(request).await
     };
-    let operator = key(&address, &admin, "operator").await;
-    grant(&address, &admin, "key:operator", "owner", "b.*").await.unwrap();
-    for name in names.take(200) {
-        seek(&operator, name, "b.orders").await.unwrap();
+    let operator = key(address, admin, "operator").await;
+    grant(address, admin, "key:operator", "owner", "b.*").await.unwrap();
+    let mut refused = None;
+    for name in names {
+        refused = seek(&operator, name, "b.orders").await.err();
+        if refused.is_some() {
+            break;
+        }
     }
-    let mut diagnostics = v1::diagnostics_service_client::DiagnosticsServiceClient::new(nodes::channel(&address).await);
-    let notices = diagnostics.diagnose(with_key(&admin, v1::DiagnoseRequest::default())).await.unwrap();
+    let refused = refused.expect("a seek goes beyond the share");
+    assert_eq!(nodes::refusal(&refused).1, "CATALOG_FULL");
+    assert!(refused.message().contains("more than your share"), "{refused}");
+
+    // A seek that adds no offset is allowed, and so is another team's.
+    seek(&operator, stored, "b.orders").await.unwrap();
+    let neighbour = key(address, admin, "neighbour").await;
+    grant(address, admin, "key:neighbour", "owner", "a.*").await.unwrap();
+    seek(&neighbour, "a.billing".to_owned(), "a.orders").await.unwrap();
+
+    let mut diagnostics = v1::diagnostics_service_client::DiagnosticsServiceClient::new(nodes::channel(address).await);
+    let notices = diagnostics.diagnose(with_key(admin, v1::DiagnoseRequest::default())).await.unwrap();
     let notices = notices.into_inner().notices;
     assert!(notices.iter().any(|it| it.kind == "share_reached" && it.cause.contains("key:operator")), "{notices:?}");
-    cluster.stop().await;
 }

@@ -42,7 +42,7 @@ impl Session {
         let targets = self.targets(positions).await?;
         let group = self.find_groups(&name, deadline).await?.into_consumer_group(Reason::InvalidArgument)?;
         group.as_ref().map_or(Ok(()), check_empty)?;
-        self.report_coordinator_limit(&name, group.unwrap_or_default(), &targets, deadline).await?;
+        self.check_coordinator_limit(&name, group.unwrap_or_default(), &targets, deadline).await?;
         let resolve = |(partition, start, field): Target| async move {
             let offset = self.cluster.offset_in(&partition, start, &field, deadline).await?;
             Ok::<_, ApiError>((partition, offset.get()))
@@ -68,10 +68,10 @@ impl Session {
         Ok(v1::SetConsumerGroupOffsetsResponse { offsets: offsets.collect() })
     }
 
-    /// Reports to `diagnose` if new offsets take the caller beyond its limit in the coordinator's state. Unlike Kafka's
-    /// commits, the offsets aren't refused, because 0.3.0 accepts them. This node computes the caller's use itself,
-    /// because the coordinator may be another node, which doesn't know the caller.
-    async fn report_coordinator_limit(
+    /// Refuses new offsets that would take the caller beyond its share of the coordinator's state, like a Kafka commit.
+    /// This node computes the caller's use itself, because the coordinator may be another node, which doesn't know the
+    /// caller.
+    async fn check_coordinator_limit(
         &self,
         name: &str,
         group: v1::ConsumerGroup,
@@ -100,7 +100,13 @@ impl Session {
             if exceeds_share(own, all, STATE_BYTES_MAX as u64) {
                 let caller = self.caller.identity(&self.cluster.map.current()).map(|it| it.to_string());
                 self.cluster.caller_limits.note_reached(&caller.unwrap_or_default(), "a coordinator's bytes of groups");
-                return Ok(());
+                let text = format!(
+                    "group {name:?}: your groups would have at least {own} bytes, which is more than your share of \
+                     their coordinator's {STATE_BYTES_MAX}; delete unused groups"
+                );
+                return Err(ApiError::new(Reason::CatalogFull, text)
+                    .with("value", &own)
+                    .with("limit", &STATE_BYTES_MAX));
             }
             if !page.more || !exceeds_share(all, all, STATE_BYTES_MAX as u64) {
                 return Ok(());
