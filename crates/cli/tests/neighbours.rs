@@ -82,7 +82,6 @@ fn a_careless_team_uses_up_its_part_of_each_limit_and_another_team_sees_no_error
             ("limits", "readers", Some("60")),
             ("limits", "requests", Some("160")),
             ("limits", "partitions_per_node", Some("60")),
-            ("limits", "share_configured", Some("true")),
             // Detect failures slowly. Otherwise an election on a busy machine would end the quiet team's lease.
             ("detection", "suspect_after_ms", Some("5s")),
         ];
@@ -128,9 +127,14 @@ fn a_careless_team_uses_up_its_part_of_each_limit_and_another_team_sees_no_error
 }
 
 #[test]
-fn a_team_may_use_all_of_a_configured_limit_unless_share_configured_is_set() {
+fn a_team_may_use_all_of_a_configured_limit_if_share_configured_is_false() {
     let cluster = Cluster::start(1);
-    cluster.reconfigure(1, &[("limits", "readers", Some("40")), ("limits", "partitions_per_node", Some("40"))]);
+    let settings = [
+        ("limits", "readers", Some("40")),
+        ("limits", "partitions_per_node", Some("40")),
+        ("limits", "share_configured", Some("false")),
+    ];
+    cluster.reconfigure(1, &settings);
     cluster.wait_healthy();
     let teams = Teams::close(cluster);
     teams.by("a.lead", "kv create a.store --partitions 1").ok();

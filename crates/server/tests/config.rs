@@ -59,12 +59,20 @@ fn the_memory_budget_is_divided_among_components() {
 }
 
 #[test]
-fn an_explicitly_configured_limit_is_divided_among_callers_only_with_share_configured() {
+fn expired_messages_leave_a_queue_without_a_consumer_by_default() {
+    let expires = |flags: &[&str]| load(LEAST, &[], flags).unwrap().expire_without_subscriber;
+    assert!(expires(&[]));
+    assert!(!expires(&["retention.expire_without_subscriber=false"]));
+}
+
+#[test]
+fn an_explicitly_configured_limit_is_divided_among_callers_unless_share_configured_is_false() {
     let unshared = |flags: &[&str]| load(LEAST, &[], flags).unwrap().limits.unshared;
-    assert_eq!(unshared(&["limits.memory_bytes=1GiB", "limits.receive_bytes=auto"]), Default::default());
-    let configured = unshared(&["limits.readers=9", "limits.in_flight_bytes=1GiB"]);
+    assert_eq!(unshared(&["limits.readers=9", "limits.in_flight_bytes=1GiB"]), Default::default());
+    let off = "limits.share_configured=false";
+    assert_eq!(unshared(&[off, "limits.memory_bytes=1GiB", "limits.receive_bytes=auto"]), Default::default());
+    let configured = unshared(&[off, "limits.readers=9", "limits.in_flight_bytes=1GiB"]);
     assert!(configured.readers && configured.receive_bytes && !configured.requests, "{configured:?}");
-    assert_eq!(unshared(&["limits.readers=9", "limits.share_configured=true"]), Default::default());
 
     // A caller may use three quarters of a limit. By default, that must be at least what a single caller could use
     // before limits were divided among callers: one ninth of the memory budget for each of the two.

@@ -21,6 +21,7 @@ use quorate_proto::v1;
 use tokio::time::Instant;
 
 use crate::features::tier::engine::status::TierStatuses;
+use crate::log::convert::timestamp;
 
 /// For how long the status reports removed unhandled messages, counted from their announcement. They are removed a day
 /// after it by default, so the report lasts about a week.
@@ -172,10 +173,6 @@ pub(crate) fn queue_limits(map: &ClusterMap, topic: &TopicState) -> QueueLimits 
     if map.cleanup(topic.id).is_queue { limits } else { QueueLimits::default() }
 }
 
-fn timestamp(ms: u64) -> prost_types::Timestamp {
-    (std::time::UNIX_EPOCH + std::time::Duration::from_millis(ms)).into()
-}
-
 /// Whether the removal of unhandled messages is still reported.
 pub(crate) fn has_just_removed(handled: &Handled, now_ms: u64) -> bool {
     handled.removed > 0 && now_ms.abs_diff(handled.removed_announced_ms) < REMOVED_REPORTED_MS
@@ -246,7 +243,7 @@ impl CleanupStatus {
         let blocked = failure.or(blocked);
         let (blocked_by, blocker, mut why) = blocked.as_ref().map(|(it, _)| it.described()).unwrap_or_default();
         if matches!(blocked, Some((Blocker::Subscription(_), _))) && (1..=now_ms).contains(&oldest.expires_ms) {
-            why += " that has expired: without retention.expire_without_subscriber, only a subscriber skips it";
+            why += " that has expired: if retention.expire_without_subscriber is false, only a consumer skips it";
         }
 
         let tier = self.tiers.of(group, map.local_retention(topic.id).is_some());

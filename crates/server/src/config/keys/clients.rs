@@ -232,9 +232,9 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "retention.expire_without_subscriber",
         kind: Kind::Choice(&["false", "true"]),
-        default: Some("false"),
-        about: "When the oldest needed job of a queue has expired, skip expired jobs although the subscription has no \
-                subscriber. Otherwise they stay until one connects, and can keep the queue full. Give all nodes the \
+        default: Some("true"),
+        about: "When the oldest needed message of a queue has expired, skip expired messages although the subscription \
+                has no consumer. false: they stay until one connects, and can keep the queue full. Give all nodes the \
                 same value.",
     },
     Key {

@@ -127,8 +127,7 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Choice(&["false", "true"]),
         default: Some("false"),
         about: "Keep the cluster at its feature level when all nodes run a newer version, so that each can still go back. \
-                `quorate cluster finish-upgrade` raises the level. Set it on all nodes; it can stay set for later upgrades. \
-                Remove it before a node goes back to a version before 0.4.0, which refuses it.",
+                `quorate cluster finish-upgrade` raises the level. Set it on all nodes; it can stay set for later upgrades.",
     },
     Key {
         name: "cluster.ca_file",

@@ -139,7 +139,7 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "limits.share_configured",
         kind: Kind::Choice(&["false", "true"]),
-        default: Some("false"),
+        default: Some("true"),
         about: "Limit each caller of a closed cluster to its share of limits.requests, limits.readers, \
                 limits.receive_bytes and limits.partitions_per_node also if you have set them. false: callers have \
                 shares only of those that have their default, and one caller may use all of the others.",

@@ -11,8 +11,8 @@ use crate::config::units::Unit;
 use crate::config::{LimitsConfig, LogConfig, LogFile, LogFormat, StorageConfig};
 
 impl Reading {
-    /// Which limits the user has set explicitly. One caller may use all of such a limit, unless
-    /// `limits.share_configured` is true. This must run before [`Reading::share_memory`] replaces the values `auto`.
+    /// The limits of which one caller may use all: with `limits.share_configured = false`, those that the user has set.
+    /// This must run before [`Reading::share_memory`] replaces the values `auto`.
     pub(super) fn unshared_limits(&mut self) -> UnsharedLimits {
         if self.choice("limits.share_configured") == "true" {
             return UnsharedLimits::default();
