@@ -18,7 +18,7 @@ use quorate_broker::connections::{Connection, Unguarded};
 use quorate_broker::node::ListenerContext;
 use quorate_broker::{Broker, Principal};
 use quorate_model::ClusterMap;
-use quorate_model::level::KAFKA_LEVEL;
+use quorate_model::level::OLDEST_LEVEL;
 use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -136,10 +136,7 @@ impl Shared {
             // The client's certificate is known only after the handshake, which the first read completes.
             frames.begin(login_by).await?;
             let principal = Principal::new(&self.broker, connection, self.context.tokens.clone());
-            if let Err(closing) = self.await_ready(&principal, listener).await {
-                refusals::report_if_level_is_too_low(&principal, frames).await;
-                return Err(closing);
-            }
+            self.await_ready(&principal, listener).await?;
             Ok(principal)
         };
         match self.context.draining.run_until_cancelled(opening).await.unwrap_or(Err(Closing::Shutdown)) {
@@ -148,8 +145,8 @@ impl Shared {
         }
     }
 
-    /// Waits until the node can answer a Metadata request correctly: all nodes speak Kafka's protocol, the cluster has
-    /// the id from which topics' UUIDs are derived, and the cluster map has this node's address.
+    /// Waits until the node can answer a Metadata request correctly: the cluster serves clients, it has the id from
+    /// which topics' UUIDs are derived, and the cluster map has this node's address.
     async fn await_ready(&self, principal: &Principal, listener: Listener) -> Result<(), Closing> {
         let session = principal.session(false);
         let node = session.node_id();
@@ -157,7 +154,7 @@ impl Shared {
         let address = self.options.advertised_address.as_deref();
         let is_ready = |map: &Arc<ClusterMap>| {
             let has_address = listener == Listener::Client || map.kafka_address(node) == address;
-            map.writable_level() >= KAFKA_LEVEL && map.id.is_some() && map.nodes.contains_key(&node) && has_address
+            map.writable_level() >= OLDEST_LEVEL && map.id.is_some() && map.nodes.contains_key(&node) && has_address
         };
         let waiting = async {
             while !is_ready(&session.metadata()) {

@@ -44,11 +44,6 @@ pub(crate) fn is_for_leader(api: Api) -> bool {
         || matches!(api, Api::ShareFetch | Api::ShareAcknowledge)
 }
 
-/// Whether an API belongs to share groups, which need a feature level of their own.
-pub(crate) fn is_for_share_groups(api: Api) -> bool {
-    api.name().contains("Share")
-}
-
 /// Decodes a request, and returns the work that answers it. `None` for the APIs that the connection serves itself.
 #[expect(clippy::too_many_lines, reason = "a flat table of APIs and their handlers")]
 pub(crate) fn start(api: Api, call: &Call, body: Bytes) -> Option<Result<BoxFuture<'_, Answer>, DecodeError>> {

@@ -128,7 +128,7 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         let mut guards = Guards::new();
         let mut outcome = Ok(());
         let answer = match api {
-            Api::ApiVersions => self.api_versions(version),
+            Api::ApiVersions => api_versions(version),
             Api::SaslHandshake => {
                 let request: SaslHandshakeRequest = decode_request(version, body)?;
                 let response;
@@ -171,11 +171,6 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
             return Err(Closing::Unsupported { key, version: header.version });
         };
         Ok(api)
-    }
-
-    fn api_versions(&self, version: i16) -> Answer {
-        let (version, response) = handlers::api_versions(version, self.principal.session(false).offers_share_groups());
-        Answer::of::<ApiVersionsRequest>(version, response)
     }
 
     /// Waits until the connection may have another request, and reads it.
@@ -260,10 +255,6 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         }
 
         let session = self.principal.session(dispatch::is_for_leader(api));
-        if dispatch::is_for_share_groups(api) && !session.offers_share_groups() {
-            // The refusal is only reported to the operator here. The handler sends the error to the client.
-            refusals::report(&self.principal, &header, ClientRefusal::UpgradeUnfinished);
-        }
 
         self.count = self.count.wrapping_add(1);
         Ok(Call {
@@ -326,4 +317,9 @@ impl RequestMetrics {
         }
         Content::Response(answer.encode(self.correlation_id, throttle))
     }
+}
+
+fn api_versions(version: i16) -> Answer {
+    let (version, response) = handlers::api_versions(version);
+    Answer::of::<ApiVersionsRequest>(version, response)
 }

@@ -185,25 +185,16 @@ async fn a_quota_pauses_a_producer_and_refuses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kafka_requests_are_not_answered_until_all_nodes_have_the_feature_level() {
+async fn kafka_requests_are_not_answered_until_the_cluster_is_bootstrapped() {
     let mut cluster = Cluster::prepare(2);
-    // Both nodes start at the old level: a newer one that registered first would raise the cluster's level.
-    cluster.start_node_of_level(1, 2).await;
-    cluster.start_node_of_level(2, 2).await;
-    let address = cluster.place(1).client;
-    nodes::watch_until(&address, |map| map.nodes.len() == 2 && !map.cluster_id.is_empty()).await;
-
-    cluster.stop_node(1).await;
     cluster.start_node(1).await;
-    nodes::ready(&address).await;
+    let address = cluster.place(1).client;
     let mut early = connect(&address).await;
     early.send(0, &ApiVersionsRequest::default()).await.unwrap();
-    assert_closed(early.stream(), "during the upgrade").await;
-    crate::diagnostics::wait_for_finding(&address, "kafka_client_refused", true).await;
+    assert_closed(early.stream(), "before the bootstrap").await;
 
-    cluster.stop_node(2).await;
     cluster.start_node(2).await;
     let ask = async |mut client: Kafka| client.call(0, &ApiVersionsRequest::default()).await.ok();
-    eventually("the node answers after the upgrade", async || ask(connect(&address).await).await).await;
+    eventually("the node answers after the bootstrap", async || ask(connect(&address).await).await).await;
     cluster.stop().await;
 }

@@ -8,15 +8,14 @@ use quorate_kafka_wire::messages::alter_user_scram_credentials_request::{
 };
 use quorate_kafka_wire::messages::{
     AlterClientQuotasRequest, AlterPartitionReassignmentsRequest, AlterReplicaLogDirsRequest,
-    AlterUserScramCredentialsRequest, ApiVersionsRequest, DescribeClientQuotasRequest,
-    DescribeUserScramCredentialsRequest, FetchRequest, MetadataRequest, ShareGroupHeartbeatRequest,
+    AlterUserScramCredentialsRequest, DescribeClientQuotasRequest, DescribeUserScramCredentialsRequest, FetchRequest,
+    MetadataRequest,
 };
-use quorate_kafka_wire::{Api, ErrorCode, Request};
+use quorate_kafka_wire::{ErrorCode, Request};
 
 use super::connections::assert_closed;
 use super::{connect, notices, one_node};
 use crate::access::{close, grant, key};
-use crate::nodes::{Cluster, eventually};
 
 const NOTICE: &str = "kafka_client_refused";
 
@@ -67,27 +66,6 @@ async fn a_producer_with_an_old_message_format_is_reported_in_a_notice() {
     connect(&address).await.with_client_id("meter").call(2, &request).await.unwrap();
 
     let expected = r#""meter" at 127.0.0.1 was refused once for Produce version 2: that version is too old"#;
-    let causes = notices(&address, "", NOTICE).await;
-    assert!(causes.iter().any(|cause| cause.contains(expected)), "{causes:?}");
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_share_consumer_and_the_operator_learn_of_an_unfinished_upgrade() {
-    let mut cluster = Cluster::prepare(1);
-    cluster.start_node_of_level(1, 4).await;
-    let address = cluster.place(1).client;
-    let versions = eventually("the node serves Kafka's clients", async || {
-        connect(&address).await.call(3, &ApiVersionsRequest::default()).await.ok()
-    });
-    // The node must offer the request although it refuses it, because librdkafka sends only requests that are offered.
-    assert!(versions.await.api_keys.iter().any(|api| api.api_key == Api::ShareGroupHeartbeat.key()));
-
-    let mut member = connect(&address).await.with_client_id("mailer");
-    let refused = member.call(1, &ShareGroupHeartbeatRequest::default()).await.unwrap();
-    assert_eq!(refused.error_code, ErrorCode::UNSUPPORTED_VERSION);
-
-    let expected = r#""mailer" at 127.0.0.1 was refused once for ShareGroupHeartbeat version 1: the request needs an"#;
     let causes = notices(&address, "", NOTICE).await;
     assert!(causes.iter().any(|cause| cause.contains(expected)), "{causes:?}");
     cluster.stop().await;
