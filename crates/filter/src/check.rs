@@ -5,7 +5,7 @@ use cel::parser::Expression;
 
 use super::error::{FilterError, Position, Problem};
 use super::loops::{NESTED_LOOPS_MAX, predicate_of};
-use super::message::{ATTRIBUTES, JSON, PUBLISHER, VARIABLES};
+use super::message::{ATTRIBUTES, JSON, VARIABLES};
 use super::pubsub::SOURCE_PREFIX;
 use crate::FILTER_NESTING_MAX;
 
@@ -58,18 +58,16 @@ pub(crate) const FUNCTIONS: &[&str] = &[
     "getMilliseconds",
 ];
 
-/// The parts of a message that an expression refers to: the attributes that it names, `json` and `publisher_id`.
+/// The parts of a message that an expression refers to: the attributes that it names, and `json`.
 pub(crate) struct References {
     pub(crate) attributes: Vec<String>,
     pub(crate) reads_json: bool,
-    pub(crate) reads_publisher: bool,
 }
 
 /// Checks a whole expression.
 pub(crate) fn expression(root: &Expression, source: &SourceInfo) -> Result<References, FilterError> {
     let mut attributes = Vec::new();
     let mut reads_json = false;
-    let mut reads_publisher = false;
     // The walk uses its own stack instead of recursion, because the parser doesn't limit the depth of a chain such as
     // `1 + 1 + 1`, which could overflow the thread's stack.
     let mut rest = vec![(root, 1, Vec::new())];
@@ -81,7 +79,6 @@ pub(crate) fn expression(root: &Expression, source: &SourceInfo) -> Result<Refer
         }
         attributes.extend(attribute_of(&node.expr).map(str::to_owned));
         reads_json |= matches!(&node.expr, Expr::Ident(name) if name == JSON);
-        reads_publisher |= matches!(&node.expr, Expr::Ident(name) if name == PUBLISHER);
         if let Expr::Comprehension(expansion) = &node.expr {
             let inner = [in_scope.as_slice(), &[expansion.iter_var.as_str()]].concat();
             rest.extend(predicate_of(expansion).map(|(predicate, _)| (predicate, depth + 1, inner)));
@@ -89,7 +86,7 @@ pub(crate) fn expression(root: &Expression, source: &SourceInfo) -> Result<Refer
         }
         rest.extend(children(&node.expr).into_iter().rev().map(|part| (part, depth + 1, in_scope.clone())));
     }
-    Ok(References { attributes, reads_json, reads_publisher })
+    Ok(References { attributes, reads_json })
 }
 
 /// Whether an expression without loops names an attribute that Pub/Sub gives to dead letters.

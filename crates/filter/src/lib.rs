@@ -59,11 +59,6 @@ impl Filter {
         filter.program.check_estimate().map(|()| filter)
     }
 
-    /// The feature level from which nodes can evaluate the filter.
-    pub fn level(&self) -> u32 {
-        self.program.level()
-    }
-
     /// Whether the filter parses the data of messages, which is its most expensive step.
     pub fn reads_json(&self) -> bool {
         self.reads_json

@@ -16,7 +16,7 @@ use crate::FILTER_JSON_BYTES_MAX;
 
 pub(crate) const ATTRIBUTES: &str = "attributes";
 pub(crate) const JSON: &str = "json";
-pub(crate) const PUBLISHER: &str = "publisher_id";
+const PUBLISHER: &str = "publisher_id";
 
 /// The names of all variables.
 pub(crate) const VARIABLES: &[&str] =

@@ -11,7 +11,6 @@ use cel::context::VariableResolver;
 use cel::parser::Expression;
 use cel::{Context, Env, ExecutionError, Value};
 use parking_lot::Mutex;
-use quorate_model::level::{FIRST_LEVEL, LOOPS_LEVEL, PUBLISHERS_LEVEL};
 use quorate_model::limits::FILTER_BYTES_MAX;
 
 use super::check::{self, References};
@@ -42,8 +41,6 @@ pub(crate) struct Program {
     loops: Vec<Loop>,
     /// Whether the expression names an attribute that Pub/Sub gives to dead letters.
     names_pubsub_source: bool,
-    /// Whether the expression names `publisher_id`. Set only for a whole expression, not for the body of a loop.
-    reads_publisher: bool,
 }
 
 /// Resolves the variables of one evaluation. The costs that depend on `json` or on a loop's item are charged when that
@@ -73,7 +70,7 @@ impl Program {
             parsed.map_err(|_| Problem::Unreadable)?.map_err(|errors| FilterError::syntax(&errors))?;
         let references = check::expression(&expression, &source)?;
         let (program, _) = Self::build(expression, &[JSON.to_owned()], analyse);
-        Ok((Self { reads_publisher: references.reads_publisher, ..program }, references))
+        Ok((program, references))
     }
 
     /// Prepares a checked expression for evaluation. Also returns whether its value may be JSON data.
@@ -87,13 +84,7 @@ impl Program {
         let cost = analyse(&expression);
         let names_pubsub_source = check::names_pubsub_source(&expression);
         let is_json = numbers::rewrite(&mut expression, json_variables);
-        (Self { expression, cost, loops, names_pubsub_source, reads_publisher: false }, is_json)
-    }
-
-    /// The feature level from which nodes can evaluate the expression.
-    pub(crate) fn level(&self) -> u32 {
-        let uses = [(!self.loops.is_empty(), LOOPS_LEVEL), (self.reads_publisher, PUBLISHERS_LEVEL)];
-        uses.into_iter().filter_map(|(is_used, level)| is_used.then_some(level)).max().unwrap_or(FIRST_LEVEL)
+        (Self { expression, cost, loops, names_pubsub_source }, is_json)
     }
 
     /// The cost for the worst possible message, with one iteration of each loop.

@@ -13,11 +13,6 @@ use super::{FilterError, FilterFailure, Message, json};
 pub struct Template(Program);
 
 impl Template {
-    /// The feature level from which nodes can evaluate the expression.
-    pub fn level(&self) -> u32 {
-        self.0.level()
-    }
-
     /// Compiles a stored template, whatever its cost. A costly template fails for each message for which it exceeds the
     /// cost limit.
     pub fn compile(text: &str) -> Result<Self, FilterError> {

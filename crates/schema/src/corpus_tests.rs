@@ -109,14 +109,11 @@ fn a_definition_may_import_a_file_of_any_name() {
         let validator = protobuf(&order(import), &imports, "").unwrap();
         assert_eq!(validator.check(Encoding::Json, br#"{"item":{"count":1}}"#), Ok(()));
         assert!(validator.check(Encoding::Json, br#"{"item":{"count":"one"}}"#).is_err());
-        assert!(validator.needs_level_6());
     }
 
-    // Nodes of feature level 5 can compile the next two definitions, so these must be usable before the cluster is
-    // upgraded to level 6.
     let whole = descriptor_set(&[item, ("order.proto", &order("schema.proto"))]);
-    assert!(!protobuf("", &whole, "").unwrap().needs_level_6());
-    assert!(!protobuf("message Order {}", &imports, "").unwrap().needs_level_6());
+    assert!(protobuf("", &whole, "").is_ok());
+    assert!(protobuf("message Order {}", &imports, "").is_ok());
 }
 
 #[test]

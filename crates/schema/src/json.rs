@@ -28,9 +28,6 @@ const ALL_PATTERNS_BYTES_MAX: usize = 16 << 20;
 pub(super) struct Schema {
     document: Document,
     validator: jsonschema::Validator,
-    /// Whether `$schema` named an extension of a draft, such as Snowplow's. In `document`, it has been replaced by that
-    /// draft.
-    pub(super) extends_draft: bool,
 }
 
 /// A definition whose references all point into itself.
@@ -83,7 +80,7 @@ fn subschemas(value: &Value, by_name: bool) -> impl Iterator<Item = &Value> {
 impl Schema {
     pub(super) fn compile(definition: &str) -> Result<Self, String> {
         let mut root: Value = serde_json::from_str(definition).map_err(|error| error.to_string())?;
-        let extends_draft = dialects::replace_extension(&mut root);
+        dialects::replace_extension(&mut root);
         let document = Document::new(root)?;
 
         // A pattern with lookaround is compiled in parts, each of which gets the limit.
@@ -115,7 +112,7 @@ impl Schema {
             }
             why
         })?;
-        Ok(Self { document, validator, extends_draft })
+        Ok(Self { document, validator })
     }
 
     pub(super) fn has_lookaround(&self) -> bool {

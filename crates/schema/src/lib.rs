@@ -137,28 +137,13 @@ impl Validator {
         }
     }
 
-    /// Why Google's Pub/Sub and nodes below feature level 5 refuse this definition, if they do.
+    /// Why Google's Pub/Sub refuses this definition, if it does.
     pub fn beyond_basic_rules(&self) -> Option<String> {
         match &self.0 {
             Compiled::Protobuf(types) => types.beyond_basic_rules.as_deref().map(shortened),
             Compiled::Json(schema) => schema.has_lookaround().then(|| "a pattern has lookaround".to_owned()),
             Compiled::Avro(_) => None,
         }
-    }
-
-    /// Whether nodes below feature level 6 can't compile this definition: it imports a file named `schema.proto`, or
-    /// its `$schema` extends a draft.
-    pub fn needs_level_6(&self) -> bool {
-        match &self.0 {
-            Compiled::Protobuf(types) => types.imports_default_name,
-            Compiled::Json(schema) => schema.extends_draft,
-            Compiled::Avro(_) => false,
-        }
-    }
-
-    /// Whether the definition imports other files.
-    pub fn has_imports(&self) -> bool {
-        matches!(&self.0, Compiled::Protobuf(types) if types.top.parent_file().dependencies().len() > 0)
     }
 
     /// Checks a message's data. The error describes the mismatch, or names the limit that the message exceeds.

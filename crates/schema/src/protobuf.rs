@@ -35,8 +35,8 @@ pub(super) struct Types {
     /// Why Google's Pub/Sub would refuse the definition, which allows only one top-level message and well-known
     /// imports. `None` if it would accept it.
     pub(super) beyond_basic_rules: Option<String>,
-    /// Whether the definition imports a file named [`FILE_NAME`], which nodes below feature level 6 take for a cycle.
-    pub(super) imports_default_name: bool,
+    /// Whether the definition imports a file named [`FILE_NAME`].
+    imports_default_name: bool,
     layout: Layout,
     /// The required fields of proto2 by message. The JSON decoder doesn't check them.
     required: BTreeMap<String, Vec<FieldDescriptor>>,

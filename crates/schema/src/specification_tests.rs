@@ -93,14 +93,13 @@ fn protobuf_schemas_may_import_the_well_known_types() {
     ] {
         let order = importing(&[file], &format!("${kind} f = 1;")).unwrap();
         let check = |value| order.check(Encoding::Json, json!({"f": value}).to_string().as_bytes());
-        assert_eq!((order.has_imports(), check(valid), check(invalid).is_err()), (true, Ok(()), true), "{kind}");
+        assert_eq!((check(valid), check(invalid).is_err()), (Ok(()), true), "{kind}");
     }
     let order = importing(&["timestamp"], "$Timestamp at = 1;").unwrap();
     assert_eq!(order.check(Encoding::Binary, b"\x0a\x02\x08\x01"), Ok(()));
     assert!(order.check(Encoding::Binary, b"\x0a\x02\x0a\x00").unwrap_err().starts_with("at: seconds: "));
     assert!(importing(&["duration"], "$Timestamp at = 1;").is_err());
     assert!(importing(&["descriptor"], "").unwrap().beyond_basic_rules().unwrap().contains("with a NAME of"));
-    assert!(!importing(&[], "").unwrap().has_imports());
 }
 
 #[test]

@@ -380,22 +380,19 @@ async fn the_subscription_of_a_new_saga_step_skips_old_events_but_misses_no_wait
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failing_action_of_a_saga_with_a_deadline_gets_one_attempt_beyond_its_limit_from_feature_level_5_on() {
-    for (level, attempts) in [(4, 2), (5, 3)] {
-        let mut cluster = Cluster::prepare(1);
-        cluster.start_node_of_level(1, level).await;
-        let shop = Shop::at(&cluster.place(1).client, "").await;
-        let deadline = Duration::from_secs(3_600).try_into().ok();
-        shop.start(v1::StartSagaRequest { deadline, ..saga("a", &[step("charge", "", 2, 30_000)]) }).await;
+async fn a_failing_action_of_a_saga_with_a_deadline_gets_one_attempt_beyond_its_limit() {
+    let cluster = Cluster::start(1).await;
+    let shop = Shop::at(&cluster.place(1).client, "").await;
+    let deadline = Duration::from_secs(3_600).try_into().ok();
+    shop.start(v1::StartSagaRequest { deadline, ..saga("a", &[step("charge", "", 2, 30_000)]) }).await;
 
-        for number in 1..=attempts {
-            let (token, attempt) = shop.attempt("do:charge").await;
-            assert_eq!(attempt.attempt, number);
-            assert!(shop.report(&token, Outcome::Error("down".to_owned())).await.unwrap());
-        }
-        assert_eq!(shop.get("a").await.unwrap().status(), Compensated, "level {level}");
-        cluster.stop().await;
+    for number in 1..=3 {
+        let (token, attempt) = shop.attempt("do:charge").await;
+        assert_eq!(attempt.attempt, number);
+        assert!(shop.report(&token, Outcome::Error("down".to_owned())).await.unwrap());
     }
+    assert_eq!(shop.get("a").await.unwrap().status(), Compensated);
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

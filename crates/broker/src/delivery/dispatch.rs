@@ -168,12 +168,12 @@ pub enum AckAction {
     /// Acknowledges the message, provided that its lease is valid and the earlier messages of its ordering key are
     /// acknowledged.
     AckInOrder,
-    /// Settles the message as expired. A leader of an older version counts it as acknowledged.
+    /// Settles the message as expired.
     Expire,
     /// Acknowledges the message, but counts no success for the consumer or the circuit breaker.
     Dismiss,
     /// Reports the failed attempt of a saga's step, and leaves its message in flight. The outcome is
-    /// [`AckOutcome::Done`] if the attempt counts, and [`AckOutcome::Deferred`] if it doesn't. Needs feature level 5.
+    /// [`AckOutcome::Done`] if the attempt counts, and [`AckOutcome::Deferred`] if it doesn't.
     JudgeStep {
         /// The kind of attempt that has failed, such as the step's last one.
         attempt: StepAttempt,

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
-use quorate_model::level::{CLEANUP_LEVEL, TRIMMED_DELETIONS_LEVEL};
 use quorate_model::limits::DELETIONS_MAX;
 use quorate_model::{Executed, MessageId, Offset, PartitionCommand, PartitionId, Reason, Record, Reply, TopicName};
 use quorate_proto::v1;
@@ -169,23 +168,17 @@ impl Session {
     ) -> Result<u64, ApiError> {
         self.cluster.check_open(partition.id.topic).await?;
         self.check_no_store(partition)?;
-        let level = self.cluster.router.groups().level();
         let label = partition.label();
-        let command = if level >= TRIMMED_DELETIONS_LEVEL {
-            PartitionCommand::DeleteTracked { ranges }.encode()
-        } else {
-            PartitionCommand::Delete { ranges }.encode()
-        };
+        let command = PartitionCommand::DeleteTracked { ranges }.encode();
         // If the partition has too many deleted ranges, wait for a rewrite of its log to free them. In a small
         // partition that takes about a second.
-        let is_freed = level >= CLEANUP_LEVEL;
         let wait_end = deadline.within(deadline.remaining() / 2);
         loop {
             let executed =
                 self.cluster.router.execute(partition.target(), command.clone(), Routing::Forward, deadline).await;
             match executed.map_err(|error| self.cluster.route_error(error, partition, Routing::Forward))? {
                 Reply::Deleted(Ok(deleted)) => return Ok(deleted),
-                Reply::Deleted(Err(_)) if is_freed && !wait_end.expired() => tokio::time::sleep(RANGES_POLL).await,
+                Reply::Deleted(Err(_)) if !wait_end.expired() => tokio::time::sleep(RANGES_POLL).await,
                 Reply::Deleted(Err(rejected)) => {
                     let error = ApiError::from(rejected).with("topic", &partition.topic);
                     return Err(error.with("partition", &partition.id.index));

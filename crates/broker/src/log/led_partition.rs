@@ -28,8 +28,6 @@ const WORK_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct PartitionTask<T> {
     pub(crate) name: &'static str,
     pub(crate) period: Duration,
-    /// The feature level below which the task does nothing.
-    pub(crate) level: u32,
     /// Finds the work that is due in a partition.
     pub(crate) due: fn(&LedPartition<'_>) -> Vec<T>,
     /// Does one piece of that work.
@@ -51,9 +49,6 @@ pub(crate) fn for_led_partitions<T: Send + 'static>(
 
 impl<T: Send> PartitionTask<T> {
     async fn pass(&self, cluster: &Cluster) -> Result<(), ApiError> {
-        if cluster.router.groups().level() < self.level {
-            return Ok(());
-        }
         let mut groups = cluster.router.groups().list();
         groups.retain(|group| group.leadership().is_self);
         let map = cluster.map.current();

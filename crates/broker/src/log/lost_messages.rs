@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use quorate_consensus::RaftGroup;
-use quorate_model::level::EXCLUSIONS_LEVEL;
 use quorate_model::partition::subscription::{Accounting, Lane, LanePosition, Lost, Position, SubscriptionState};
 use quorate_model::{Offset, PartitionCommand, PartitionMachine, Reply, SubscriptionId};
 use tokio::time::timeout;
@@ -43,13 +42,8 @@ impl LedPartition<'_> {
 
     /// Prepares a trim to `to`, and returns the command for it.
     async fn prepare_trim(&self, to: Offset) -> Result<PartitionCommand, ApiError> {
-        let plain = PartitionCommand::TrimTo { offset: to };
-        if self.cluster.router.groups().level() < EXCLUSIONS_LEVEL {
-            return Ok(plain);
-        }
-
         self.begin_subscriptions_before_trim(to).await?;
-        Ok(counted_trim(self.group, to).await?.unwrap_or(plain))
+        Ok(counted_trim(self.group, to).await?.unwrap_or(PartitionCommand::TrimTo { offset: to }))
     }
 
     /// Begins the subscriptions that have no state in the partition yet, if an offset before `to` has no message. A

@@ -1,7 +1,6 @@
 //! Commits a caller's changes to the metadata, and records its other operations in the audit log.
 
 use quorate_model::access::AccessMode;
-use quorate_model::level::{ACCESS_LEVEL, OWNERS_LEVEL};
 use quorate_model::{Attribution, AuditNote, AuditedCommand, MetaCommand, MetaReply};
 
 use super::Session;
@@ -24,27 +23,19 @@ impl Session {
         adopts: bool,
         deadline: Deadline,
     ) -> Result<MetaReply, ApiError> {
-        let level = self.cluster.map.current().writable_level();
-        if adopts && level < OWNERS_LEVEL {
-            return Err(ApiError::not_yet_supported(OWNERS_LEVEL, &self.cluster.map.current()));
-        }
         if let Some(requested) = command.requested_size() {
             self.check_replica_limit(requested)?;
         }
 
-        if self.caller.is_system || level < ACCESS_LEVEL {
+        if self.caller.is_system {
             return self.cluster.change(command, deadline).await;
         }
         self.cluster.check_metadata_quorum()?;
         self.refresh_unknown_key().await;
         let (name, address) = self.name_and_address();
         let audited = AuditedCommand::new(name, address, self.now_ms(), command);
-        let command = if level < OWNERS_LEVEL {
-            MetaCommand::AuditedCommand(audited)
-        } else {
-            let identities = self.caller.identities(&self.cluster.map.current()).into_owned();
-            MetaCommand::Attributed(audited, Attribution { identities, adopts })
-        };
+        let identities = self.caller.identities(&self.cluster.map.current()).into_owned();
+        let command = MetaCommand::Attributed(audited, Attribution { identities, adopts });
         self.cluster.change(&command, deadline).await.inspect_err(|error| {
             if let Some((caller, limit)) = error.fact("caller").zip(error.fact("share_of")) {
                 self.cluster.caller_limits.note_reached(caller, limit);

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use quorate_consensus::Overload;
 use quorate_model::access::Permission;
-use quorate_model::level::SHARES_LEVEL;
 use quorate_model::partition::subscription::deliver::Return;
 use quorate_model::{AckId, ClusterMap, PartitionId, SubscriptionInfo, TopicName};
 use tokio::sync::{mpsc, watch};
@@ -120,8 +119,7 @@ impl Session {
                 dispatch.session(allowance.window().clone(), options.prefetches.then(PrefetchProgress::default));
             member.follows_leases = options.follows_leases;
             member.answers_recalls = options.answers_recalls && options.prefetches;
-            // A next leader of an older release wouldn't take the leases over, and would deliver those messages again.
-            member.keeps_leases = options.keeps_leases && self.cluster.map.current().writable_level() >= SHARES_LEVEL;
+            member.keeps_leases = options.keeps_leases;
             member.identity = self.consumer_identity(ConsumerKind::Stream, &options.consumer_name)?;
 
             Ok(Consumer {

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use quorate_model::access::{AccessMode, Permission};
-use quorate_model::level::PUBLISHERS_LEVEL;
 use quorate_model::{PartitionId, Record, RecordBatch};
 
 use super::Session;
@@ -12,10 +11,10 @@ use crate::log::rules::checked::Checked;
 use crate::platform::error::ApiError;
 
 impl Session {
-    /// The `publisher_id` of the caller's messages. `None` in an open cluster, and while a node has an older version.
+    /// The `publisher_id` of the caller's messages. `None` in an open cluster.
     pub(crate) fn publisher(&self) -> Option<Arc<str>> {
         let map = self.cluster.map.current();
-        if map.access.mode == AccessMode::Open || map.writable_level() < PUBLISHERS_LEVEL {
+        if map.access.mode == AccessMode::Open {
             return None;
         }
         self.caller.identity(&map).map(|identity| identity.to_string().into())

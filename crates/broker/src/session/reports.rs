@@ -15,7 +15,7 @@ pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The answers of all nodes to one request.
 pub(crate) struct Answers<T> {
     pub(crate) by_node: BTreeMap<NodeId, T>,
-    /// Nodes that are down, slow, or too old to know the request.
+    /// Nodes that are down or slow.
     pub(crate) missing: Vec<u64>,
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use quorate_broker::limits::{ACK_IDS_MAX, SETTLEMENT_TIMEOUT};
 use quorate_broker::{AckAction, AckOutcome, AckResult, ApiError, Deadline, Delivery, Session, convert};
-use quorate_model::level::CATALOG_LEVEL;
 use quorate_model::meta::catalog::Kind;
 use quorate_model::partition::subscription::deliver::Return;
 use quorate_model::{AckId, ClusterMap, MessageId, Reason, Record, SubscriptionInfo};
@@ -95,9 +94,6 @@ impl Subscriber {
 
     pub(super) fn of(session: &Session, map: &ClusterMap, name: Name) -> Result<Self> {
         let (info, settings) = attached(map, &name.local)?;
-        if map.writable_level() < CATALOG_LEVEL {
-            return Err(ApiError::not_yet_supported(CATALOG_LEVEL, map));
-        }
         let topic =
             map.topic_by_id(info.topic).map(|topic| TopicSettings::load(map, topic.name.as_str())).transpose()?;
         let retention_ms =

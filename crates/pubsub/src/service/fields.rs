@@ -52,10 +52,6 @@ pub(super) fn millis(field: &str, value: Option<Duration>, range: RangeInclusive
     value.map_or(Ok(default), |value| convert::duration_ms(value, field, range))
 }
 
-pub(super) fn duration(ms: u64) -> Option<Duration> {
-    std::time::Duration::from_millis(ms).try_into().ok()
-}
-
 /// Returns the paths of an update mask, which must not be empty.
 pub(super) fn paths(mask: Option<FieldMask>) -> Result<Vec<String>> {
     mask.map(|mask| mask.paths).filter(|paths| !paths.is_empty()).ok_or_else(|| ApiError::missing("update_mask"))

@@ -9,7 +9,6 @@ use quorate_broker::schemas::{
 use quorate_broker::{ApiError, Deadline, convert};
 use quorate_model::ClusterMap;
 use quorate_model::access::Permission;
-use quorate_model::level::SCHEMA_IMPORTS_LEVEL;
 use quorate_model::meta::catalog::Kind;
 
 use super::documents::{Named, Stored, commit, not_found};
@@ -168,15 +167,8 @@ impl PubSub {
         // The type is read through Google's enum, so a type that only Quorate has counts as unspecified, and is
         // refused.
         let kind = SchemaType::try_from(i32::from(schema.r#type())).unwrap_or_default();
-        let check = move || {
-            compile_for_google(kind, &schema.definition).and_then(check_new).map(|it| (it.has_imports(), schema))
-        };
-        let (has_imports, schema) = self.session.validators().trials.run(check).await?;
-        let map = self.session.metadata();
-        if has_imports && map.writable_level() < SCHEMA_IMPORTS_LEVEL {
-            return Err(ApiError::not_yet_supported(SCHEMA_IMPORTS_LEVEL, &map));
-        }
-        Ok(schema)
+        let check = move || compile_for_google(kind, &schema.definition).and_then(check_new).map(|_| schema);
+        self.session.validators().trials.run(check).await
     }
 
     async fn load_schema(&self, name: &str, deadline: Deadline) -> Result<Loaded> {

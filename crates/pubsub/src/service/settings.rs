@@ -1,11 +1,12 @@
 //! Converts the settings of a subscription from and to Google's, with Google's defaults and ranges.
 
+use quorate_broker::convert::wire_duration;
 use quorate_broker::{ApiError, convert};
 use quorate_model::meta::catalog::Kind;
 use quorate_model::{ClusterMap, DeadLetterPolicy, Reason, RetryPolicy};
 
 use super::documents::Stored;
-use super::fields::{self, DAY_MS, RETENTION_MS, duration, millis, number};
+use super::fields::{self, DAY_MS, RETENTION_MS, millis, number};
 use super::{Result, push, topics};
 use crate::names::Project;
 use crate::stored::SubscriptionSettings;
@@ -91,7 +92,7 @@ pub(super) fn shown(
     name: &str,
 ) -> Result<g::Subscription> {
     let settings = of(map, name)?;
-    let unless_zero = |ms| duration(ms).filter(|_| ms > 0);
+    let unless_zero = |ms| wire_duration(ms).filter(|_| ms > 0);
     let common = g::Subscription {
         name: project.full(Kind::Subscription, name),
         push_config: Some(g::PushConfig::default()),
@@ -134,8 +135,10 @@ pub(super) fn shown(
             dead_letter_topic: fields::topic_name(map, project, policy.topic),
             max_delivery_attempts: policy.max_attempts.cast_signed(),
         }),
-        retry_policy: backoffs
-            .map(|(first, last)| g::RetryPolicy { minimum_backoff: duration(first), maximum_backoff: duration(last) }),
+        retry_policy: backoffs.map(|(first, last)| g::RetryPolicy {
+            minimum_backoff: wire_duration(first),
+            maximum_backoff: wire_duration(last),
+        }),
         topic_message_retention_duration: topic.map(|topic| topics::retention_of(map, topic)).transpose()?.flatten(),
         ..common
     })

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_broker::convert::wire_duration;
 use quorate_broker::{ApiError, Deadline};
 use quorate_model::access::Permission;
 use quorate_model::meta::catalog::{Kind, ResourceChange};
@@ -169,7 +170,7 @@ pub(super) fn settings_of(map: &ClusterMap, topic: &TopicState) -> Result<TopicS
 /// The retention that was set on a topic, by whichever API created it.
 pub(super) fn retention_of(map: &ClusterMap, topic: &TopicState) -> Result<Option<prost_types::Duration>> {
     let ms = Some(settings_of(map, topic)?.retention_ms).filter(|ms| *ms < u64::MAX).or(topic.retention.age_ms);
-    Ok(ms.filter(|ms| *ms > 0).and_then(fields::duration))
+    Ok(ms.filter(|ms| *ms > 0).and_then(wire_duration))
 }
 
 fn shown(map: &ClusterMap, project: &Project, name: &str) -> Result<g::Topic> {

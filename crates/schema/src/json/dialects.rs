@@ -7,14 +7,12 @@ use serde_json::Value;
 const SNOWPLOW: &str = "iglucentral.com/schemas/com.snowplowanalytics.self-desc/schema/jsonschema/1-0-0";
 const DRAFT_4: &str = "http://json-schema.org/draft-04/schema#";
 
-/// If `$schema` names a known extension of a draft, makes it name that draft, and returns true.
-pub(super) fn replace_extension(root: &mut Value) -> bool {
+/// If `$schema` names a known extension of a draft, makes it name that draft.
+pub(super) fn replace_extension(root: &mut Value) {
     let uri = root["$schema"].as_str().unwrap_or_default().trim_end_matches('#');
-    let is_extension = matches!(uri.split_once("://"), Some(("http" | "https", SNOWPLOW)));
-    if is_extension {
+    if matches!(uri.split_once("://"), Some(("http" | "https", SNOWPLOW))) {
         root["$schema"] = DRAFT_4.into();
     }
-    is_extension
 }
 
 /// The error for a `$schema` that is neither a draft nor a known extension.

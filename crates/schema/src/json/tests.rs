@@ -154,6 +154,4 @@ fn a_schema_of_snowplow_is_checked_as_draft_4() {
     assert_eq!(snowplow.check(Encoding::Json, b"1"), Ok(()));
     assert!(snowplow.check(Encoding::Json, b"0").is_err());
     assert_eq!(snowplow.check_compatible(&plain, crate::Compatibility::Full), Ok(()));
-    assert!(snowplow.needs_level_6());
-    assert!(!plain.needs_level_6());
 }

@@ -11,6 +11,7 @@ use super::remote_leader::RemoteLeader;
 use crate::delivery::dispatch::{
     AckAction, AckOutcome, AckResult, AckSink, ConsumerSession, Dispatch, DispatchCommand,
 };
+use crate::log::convert::wire_duration;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::PEER_CALLS_AT_ONCE;
@@ -108,7 +109,6 @@ pub(super) fn to_wire(ack_action: &AckAction, deliveries: &[AckId]) -> wire::set
     use quorate_model::partition::subscription::deliver::{Return, StepAttempt};
 
     let ack_ids = deliveries.iter().map(ToString::to_string).collect();
-    let duration = |ms: u64| prost_types::Duration::try_from(std::time::Duration::from_millis(ms)).ok();
     match ack_action {
         AckAction::AckInOrder => wire::settle_request::Say::AckInOrder(v1::Ack { ack_ids }),
         AckAction::Ack | AckAction::Expire | AckAction::Dismiss => wire::settle_request::Say::Ack(v1::Ack { ack_ids }),
@@ -122,7 +122,7 @@ pub(super) fn to_wire(ack_action: &AckAction, deliveries: &[AckId]) -> wire::set
         }
         AckAction::Nack(Return::Failed { pause_ms, error }) => wire::settle_request::Say::Nack(v1::Nack {
             ack_ids,
-            pause: pause_ms.and_then(duration),
+            pause: pause_ms.and_then(wire_duration),
             error: error.clone(),
             ..v1::Nack::default()
         }),
@@ -134,7 +134,7 @@ pub(super) fn to_wire(ack_action: &AckAction, deliveries: &[AckId]) -> wire::set
             wire::settle_request::Say::Nack(v1::Nack { ack_ids, untouched: true, ..v1::Nack::default() })
         }
         AckAction::Extend { for_ms } => {
-            wire::settle_request::Say::Extend(v1::Extend { ack_ids, ack_deadline: duration(*for_ms) })
+            wire::settle_request::Say::Extend(v1::Extend { ack_ids, ack_deadline: wire_duration(*for_ms) })
         }
     }
 }

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use quorate_consensus::RaftGroup;
-use quorate_model::level::ENDS_LEVEL;
 use quorate_model::partition::subscription::deliver::{CancelMode, Inspection};
 use quorate_model::partition::subscription::{End, Fate, KeyHash, Lane, LanePosition, Position, SkipReason};
-use quorate_model::{DeliveryOptions, Offset, PartitionMachine, Reason, Record, SubscriptionInfo};
+use quorate_model::{DeliveryOptions, Offset, Reason, Record, SubscriptionInfo};
 use quorate_proto::internal::fetch_statuses_request::Message;
 use quorate_proto::internal::{FetchStatusesRequest, FetchStatusesResponse};
 use quorate_proto::v1::{self, MessageState as State, UnknownReason};
@@ -200,23 +199,9 @@ impl Lookup<'_> {
     /// change.
     fn is_end_unknown(&self, message: &Message) -> bool {
         let map = self.dispatch.cluster.map.current();
-        if map.writable_level() < ENDS_LEVEL {
-            return self.may_be_filtered(message);
-        }
         let filter = map.filter_version(self.subscription);
         let offset = Offset::new(message.offset);
         self.group.look(|machine| machine.has_missed_end(self.subscription.id, filter, offset)) != Some(false)
-    }
-
-    /// Whether an earlier filter of the subscription may have skipped a message. At feature level 5, only a queue
-    /// records which messages were skipped.
-    fn may_be_filtered(&self, message: &Message) -> bool {
-        let updated_ms = self.dispatch.cluster.map.current().subscription_updated_ms(self.subscription);
-        let has_filtered = |machine: &PartitionMachine| {
-            machine.jobs().handled.is_none() && machine.subscriptions().excluded(self.subscription.id).filtered > 0
-        };
-        updated_ms > self.subscription.created_ms.max(message.publish_ms)
-            && self.group.look(has_filtered) != Some(false)
     }
 
     async fn first_has_ended(&self) -> Result<bool, ApiError> {
@@ -235,9 +220,6 @@ impl Lookup<'_> {
         if self.first_has_ended().await? {
             return Ok(());
         }
-        // The calling node has checked that the cluster has this feature level. This node may not know yet, and would
-        // then refuse to propose the settlement.
-        self.dispatch.cluster.router.groups().raise_level(quorate_model::level::OUTCOMES_LEVEL);
         let (answer, answered) = oneshot::channel();
         if self.group.look(|machine| machine.has_room_for_cancellations()).ok_or_else(|| self.no_leader())? {
             let key = message.key_hash.map(KeyHash);

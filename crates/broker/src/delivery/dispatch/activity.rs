@@ -12,7 +12,7 @@ use crate::platform::limits::{PULLER_REMEMBERED_MS, PULLERS_MAX};
 /// How a consumer receives messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ConsumerKind {
-    /// The consumer's node runs an older version, which doesn't report the kind.
+    /// The consumer's node has named no kind that this node knows.
     #[default]
     Unknown,
     Stream,

@@ -12,7 +12,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate_consensus::{Progress, RaftGroup};
-use quorate_model::level::UPKEEP_LEVEL;
 use quorate_model::partition::Lanes;
 use quorate_model::partition::subscription::{Lane, Unmatched, UnmatchedRange};
 use quorate_model::sabotage::{Bug, is_planted};
@@ -275,10 +274,8 @@ impl Scanner {
         }
     }
 
-    /// Collects the messages that were skipped since the last call, for one log entry. Below feature level 4, which
-    /// lacks that kind of entry, it wakes their actors instead.
+    /// Collects the messages that were skipped since the last call, for one log entry.
     fn take_unmatched(&self) -> Option<Unmatched> {
-        let is_shared = self.cluster.router.groups().level() >= UPKEEP_LEVEL;
         let mut ranges: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for entry in self.entries() {
             let mut state = entry.state.lock();
@@ -286,13 +283,8 @@ impl Scanner {
             if is_over || shared_end == end {
                 continue;
             }
-            if is_shared {
-                state.shared_end = end;
-                ranges.entry((shared_end, end)).or_default().push((entry.waiter.subscription, entry.waiter.generation));
-            } else {
-                drop(state);
-                entry.wake();
-            }
+            state.shared_end = end;
+            ranges.entry((shared_end, end)).or_default().push((entry.waiter.subscription, entry.waiter.generation));
         }
         let ranges = ranges
             .into_iter()

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use quorate_consensus::RaftGroup;
 use quorate_model::forecast::{Accuracy, BacklogForecast, BacklogSample};
-use quorate_model::level::SNAPSHOT_SKIPS_LEVEL;
 use quorate_model::partition::subscription::deliver::{BreakerState, DeliveryLimit, Gauges};
 use quorate_model::partition::subscription::{BacklogStats, ExclusionCounters, Lane, Snapshot, SubscriptionState};
 use quorate_model::{GroupId, Offset, PartitionId, PartitionMachine, SubscriptionId};
@@ -267,9 +266,7 @@ impl Dispatch {
         group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, what))?;
         begin_with_unhandled(&self.cluster, group, what, subscription).await?;
 
-        let lists_skips = self.cluster.map.current().writable_level() >= SNAPSHOT_SKIPS_LEVEL;
-        let take = if lists_skips { SubscriptionState::snapshot_with_skips } else { SubscriptionState::snapshot };
-        look(group, subscription, start, |_, state| take(state)).ok_or_else(ApiError::unexpected_reply)
+        look(group, subscription, start, |_, state| state.snapshot_with_skips()).ok_or_else(ApiError::unexpected_reply)
     }
 
     /// The gauges, the consumers and the last error of a subscription's actor; `None` if no actor runs.

@@ -8,20 +8,18 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_model::blob::BlobId;
-use quorate_model::level::UPKEEP_LEVEL;
-use quorate_model::{ClusterMap, GroupId, PartitionId, Reason, TopicId};
-use quorate_proto::v1;
+use quorate_model::{GroupId, PartitionId};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
 use super::api::references::References;
 use super::engine::area::{Area, Inventory};
 use super::engine::file::Fingerprint;
-use crate::features::transactions::api::{named_blobs, pending};
+use crate::features::transactions::api::named_blobs;
 use crate::platform::background::{RETRY_INTERVAL_MAX, report};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
-use crate::platform::limits::{PENDING_DESTINATIONS_LISTED, REQUEST_TIME_MAX};
+use crate::platform::limits::REQUEST_TIME_MAX;
 use crate::platform::partition::Partition;
 use crate::session::Session;
 
@@ -162,13 +160,9 @@ impl Cleanup<'_> {
         // An import appends batches without reading their messages, so it registers no topic.
         topics.extend(map.imports.keys());
         topics.extend(inventory.keys().map(|id| id.topic));
-        let knows_pending = map.writable_level() >= UPKEEP_LEVEL;
-        if !knows_pending {
-            self.check_transactions(&map, &topics).await?;
-        }
         // The pending transactions are searched before the logs. A message moves from its transaction into a log, so
         // the other order could miss it in both.
-        let tokens = self.unused.keys().filter(|_| knows_pending).map(|id| id.token);
+        let tokens = self.unused.keys().map(|id| id.token);
         let pending = named_blobs::find(cluster, &map, &tokens.collect::<Vec<_>>()).await?;
 
         self.references.retain(|partition, _| map.topic_by_id(partition.topic).is_some());
@@ -182,37 +176,5 @@ impl Cleanup<'_> {
             }
         }
         Ok(used)
-    }
-
-    /// Fails if a half message or an outbox entry for one of the topics could stay pending for longer than the grace
-    /// period. Its blob would seem unused, because below feature level 4, nodes can't be asked which blobs such
-    /// messages name.
-    async fn check_transactions(&self, map: &ClusterMap, topics: &BTreeSet<TopicId>) -> Result<(), ApiError> {
-        let request = v1::ListTransactionsRequest::default();
-        let listed = pending::list(&self.session.cluster, request, Deadline::after(REQUEST_TIME_MAX)).await?;
-        if listed.unavailable_partitions > 0 {
-            let text = format!("{} partitions have no leader", listed.unavailable_partitions);
-            return Err(ApiError::new(Reason::NoLeader, text));
-        }
-        // Outbox entries are listed first, and may have displaced all half messages.
-        if listed.omitted > 0 && listed.transactions.iter().all(|it| it.handle.is_empty()) {
-            return Err(ApiError::new(Reason::Overloaded, "too many committed messages wait for their partitions"));
-        }
-        let has_blobs = |partition: &String| {
-            let topic = partition.rsplit_once('/').and_then(|(name, _)| map.topic(name));
-            topic.is_some_and(|topic| topics.contains(&topic.id))
-        };
-        // The list has only the oldest transactions, and only the first destinations of each. Where it is cut off, a
-        // transaction is assumed to name blobs.
-        let may_name_blobs = |it: &v1::PendingTransaction| {
-            listed.omitted > 0 || it.to.len() >= PENDING_DESTINATIONS_LISTED || it.to.iter().any(has_blobs)
-        };
-        match listed.transactions.iter().find(|it| pending::age(it) >= self.grace / 2 && may_name_blobs(it)) {
-            Some(old) => {
-                let text = format!("a transaction in {} is pending; `quorate transaction ls` shows it", old.home);
-                Err(ApiError::new(Reason::TopicInUse, text))
-            }
-            None => Ok(()),
-        }
     }
 }

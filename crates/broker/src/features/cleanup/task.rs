@@ -33,7 +33,6 @@ use futures::FutureExt;
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
-use quorate_model::level::CLEANUP_LEVEL;
 use quorate_model::{GroupId, Offset, PartitionMachine, SubscriptionId, TopicId};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -130,9 +129,6 @@ pub(crate) fn start(tasks: &Background, dispatch: &Arc<Dispatch>, bytes_per_seco
 impl Cleaner {
     /// One pass over the partitions: updates the limits of queues, and visits each led partition that has cleanup work.
     async fn schedule(&self) -> Result<(), ApiError> {
-        if self.cluster.router.groups().level() < CLEANUP_LEVEL {
-            return Ok(());
-        }
         let recording: BTreeSet<TopicId> = self.cluster.map.current().recording_topics().collect();
 
         let mut groups = self.cluster.router.groups().list();

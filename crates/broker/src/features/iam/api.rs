@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_model::access::{AccessMode, ApiKey, Caller as Identity, Grant, Pattern, Permission, QuotaScope, Role};
-use quorate_model::level::OWNERS_LEVEL;
 use quorate_model::{AccessChange, AccessCommand, KeyName, MetaCommand, MetaReply, NodeId, Reason};
 use quorate_proto::internal::GetRefusalsRequest;
 use quorate_proto::v1;
@@ -98,8 +97,7 @@ impl Session {
     async fn known_by(&self, node: NodeId, version: u64) {
         while self.cluster.is_up(node) {
             let status = status_of(&self.cluster, node).await;
-            // Older releases don't report their map version.
-            if status.is_some_and(|status| status.map_version >= version || status.map_version == 0) {
+            if status.is_some_and(|status| status.map_version >= version) {
                 return;
             }
             tokio::time::sleep(PROPAGATION_POLL).await;
@@ -382,11 +380,6 @@ impl Session {
                     QuotaScope::Names(_) => "only callers can have this limit, such as key:billing",
                 };
                 return Err(invalid(&format!("quota.{field}"), &limit.to_string(), why));
-            }
-            if resource.is_count() && limit == 0 && self.cluster.map.current().writable_level() < OWNERS_LEVEL {
-                // Zero removes a limit. Below this feature level, no limit of this kind can exist, so there is nothing
-                // to remove.
-                continue;
             }
             limits.push((resource, limit));
         }

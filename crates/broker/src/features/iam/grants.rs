@@ -5,7 +5,6 @@
 
 use prost::Message;
 use quorate_model::access::Permission as P;
-use quorate_model::level::SHARES_LEVEL;
 use quorate_model::meta::caller_limits::SharedLimit;
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner};
 use quorate_model::{ClusterMap, MetaCommand, Reason};
@@ -63,7 +62,7 @@ impl Session {
         let map = self.cluster.map.current();
         let name = command.name.as_str();
         let depends_on = |managed: Right<'_>, read: Right<'_>| {
-            let id = map.id.filter(|_| map.writable_level() >= SHARES_LEVEL && !self.may(managed.0, ""));
+            let id = map.id.filter(|_| !self.may(managed.0, ""));
             let readers = dependency(&map, &self.caller.identities(&map), managed, read);
             id.map(|id| id.get()).zip(readers).unwrap_or_default()
         };

@@ -36,7 +36,6 @@ pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
     let task = PartitionTask {
         name: "kafka_transaction_timeouts",
         period: PERIOD,
-        level: 0,
         due: overdue,
         run: |partition, overdue| Box::pin(async move { overdue.resolve(partition.cluster).await }),
     };

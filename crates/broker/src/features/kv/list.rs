@@ -6,7 +6,6 @@ mod by_offset;
 use std::fmt;
 
 use quorate_consensus::RaftGroup;
-use quorate_model::level::STORE_TOKENS_LEVEL;
 use quorate_model::{Executed, MessageId, Offset, PartitionId, Reason, Record};
 use quorate_proto::internal::FetchValuesRequest;
 use quorate_proto::v1;
@@ -36,7 +35,7 @@ const PLACE_DIGITS: usize = 32;
 enum Token {
     /// The list continues after a key of the partition, or with `None` at the partition's beginning.
     ByKey(PartitionId, Option<KeyPlace>),
-    /// The list continues at this message. Used for a list by revision, and for one that began below feature level 5.
+    /// The list continues at this message. Used for a list by revision.
     ByOffset(MessageId),
 }
 
@@ -101,10 +100,6 @@ impl Session {
         loop {
             let page = list_in_partition(self, request.clone(), Routing::Forward, deadline).await?;
             let next = Token::parse(&page.next_page_token);
-            if request.by_revision && next.is_some_and(Token::follows_key) {
-                let text = "a partition's leader runs 0.4.0, which can't list by revision; upgrade all nodes";
-                return Err(ApiError::new(Reason::NotYetSupported, text).with("field", &"by_revision"));
-            }
             let starts_partition = matches!(next, Some(Token::ByKey(_, None)));
             if !page.entries.is_empty() || !starts_partition || skipped.next().is_none() {
                 return Ok(page);
@@ -159,10 +154,9 @@ async fn page(
 ) -> Result<v1::ListValuesResponse, ApiError> {
     let _place = session.reads().enter()?;
     group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &partition.label()))?;
-    let by_revision = request.by_revision || session.cluster.router.groups().level() < STORE_TOKENS_LEVEL;
     let offset = match from {
         Token::ByOffset(id) => id.offset,
-        Token::ByKey(_, None) if by_revision => Offset::ZERO,
+        Token::ByKey(_, None) if request.by_revision => Offset::ZERO,
         Token::ByKey(_, after) => return Box::pin(by_key::page(session, group, partition, after, request)).await,
     };
     Box::pin(by_offset::page(session, group, partition, offset, request)).await

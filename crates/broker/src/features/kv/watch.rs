@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
-use quorate_model::level::STORE_TOKENS_LEVEL;
 use quorate_model::{Offset, Reason, TopicState};
 use quorate_proto::v1::{self, WatchPosition};
 use tokio::time::Instant;
@@ -130,8 +129,7 @@ async fn first_position(
         next_offset: fetch.start.get(),
         compacted_offset: fetch.compacted.get(),
         topic_id: partition.id.topic.get(),
-        // `history` stays unset below its feature level, because an older node refuses JSON that has the field.
-        history: if cluster.router.groups().level() >= STORE_TOKENS_LEVEL { history(cluster, partition) } else { 0 },
+        history: history(cluster, partition),
     })
 }
 

@@ -204,7 +204,6 @@ impl Session {
         } else if subscription.is_empty() {
             return Ok((self.cluster.topic(TopicName::parse_existing(topic)?.as_str()).await?, None));
         }
-        self.check_states_supported().await?;
         let found = self.cluster.subscription(SubscriptionName::parse(subscription)?.as_str()).await?;
         let own = self.cluster.find(|map| map.topic_by_id(found.topic).cloned()).await?;
         let own = own.ok_or_else(|| ApiError::subscription_not_found(subscription))?;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use quorate_filter::Filter;
 use quorate_model::access::Permission;
-use quorate_model::level::OUTCOMES_LEVEL;
 use quorate_model::saga::bus_of;
 use quorate_model::{Executed, Reason, Record, SubscriptionInfo, SubscriptionName};
 use quorate_proto::internal::fetch_statuses_request::Message;
@@ -114,12 +113,6 @@ impl Session {
         Ok(v1::CancelMessageResponse { cancelled: status.state() == MessageState::Cancelled, status: Some(status) })
     }
 
-    /// Fails below the feature level at which every node can tell the state of a message.
-    pub(super) async fn check_states_supported(&self) -> Result<(), ApiError> {
-        let found = self.cluster.find(|map| (map.writable_level() >= OUTCOMES_LEVEL).then_some(())).await?;
-        found.ok_or_else(|| ApiError::not_yet_supported(OUTCOMES_LEVEL, &self.cluster.map.current()))
-    }
-
     /// Fails unless the caller has `permission` on the subscription, or has sent the task and may still publish.
     pub(super) async fn check_asker(
         &self,
@@ -144,7 +137,6 @@ impl Session {
     ) -> Result<Option<StatusQuery>, ApiError> {
         let id = message_id(id, "message_id")?;
         let named = (!subscription.is_empty()).then(|| SubscriptionName::parse(subscription)).transpose()?;
-        self.check_states_supported().await?;
         if let Some(name) = &named
             && self.cluster.subscription(name.as_str()).await?.topic != id.topic
         {

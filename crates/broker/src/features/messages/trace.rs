@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use quorate_consensus::{RaftGroup, ReadError};
 use quorate_model::access::Permission;
-use quorate_model::level::TRACE_LEVEL;
 use quorate_model::partition::subscription::{Lane, LanePosition, MessageRedrives, Position};
 use quorate_model::partition::trace::{Event, History};
 use quorate_model::period::duration_text;
@@ -57,11 +56,7 @@ pub(crate) async fn trace(
         _ => error,
     };
     let partition = &session.cluster.partition(id.topic, id.partition).await.map_err(gone)?;
-    let map = session.cluster.map.current();
     session.check_audit(&partition.topic)?;
-    if map.writable_level() < TRACE_LEVEL {
-        return Err(ApiError::not_yet_supported(TRACE_LEVEL, &map));
-    }
 
     let ask = |leader| async {
         match leader {

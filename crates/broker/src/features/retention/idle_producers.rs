@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_model::PartitionCommand;
-use quorate_model::level::UPKEEP_LEVEL;
 
 use crate::log::led_partition::{LedPartition, PartitionTask, for_led_partitions};
 use crate::platform::background::Background;
@@ -17,7 +16,6 @@ pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
     let task = PartitionTask {
         name: "producer_expiry",
         period: PERIOD,
-        level: UPKEEP_LEVEL,
         due: |partition| Vec::from_iter(due(partition)),
         run: |partition, command| {
             Box::pin(async move { partition.commit(&command, RETENTION_PROPOSAL_TIME).await.map(drop) })

@@ -16,7 +16,6 @@ pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
     let task = PartitionTask {
         name: "subscription_cleanup",
         period: SUBSCRIPTION_CLEANUP_PERIOD,
-        level: 0,
         due: deleted_subscriptions,
         run: |partition, subscription| Box::pin(end(partition, subscription)),
     };

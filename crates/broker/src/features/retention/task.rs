@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use quorate_model::level::TRIMMED_DELETIONS_LEVEL;
 use quorate_model::{PartitionCommand, PartitionMachine, Reply, Retention};
 use tracing::{info, warn};
 
@@ -21,14 +20,11 @@ pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
     let task = PartitionTask {
         name: "retention",
         period: RETENTION_PERIOD,
-        level: 0,
         due: |partition| {
             // An erasure must know of deleted messages even after a trim, so the partition first starts to track its
             // deletions. Gaps, DeleteRecords and earlier versions delete without that. The trim follows in the next
             // period.
-            if partition.cluster.router.groups().level() >= TRIMMED_DELETIONS_LEVEL
-                && partition.look(PartitionMachine::has_untracked_deletions)
-            {
+            if partition.look(PartitionMachine::has_untracked_deletions) {
                 return vec![PartitionCommand::DeleteTracked { ranges: Vec::new() }];
             }
             // The tier's closing of a segment is a command of its own, so that a trim that keeps failing doesn't stop

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use quorate_consensus::{RaftGroup, Repeats};
 use quorate_model::access::AccessMode;
-use quorate_model::level::EXCLUSIONS_LEVEL;
 use quorate_model::partition::subscription::deliver::{DispatchLimits, Return};
 use quorate_model::partition::subscription::limited_error;
 use quorate_model::partition::{Acknowledged, Payload, RouteTransaction, Transaction, TransactionRejected};
@@ -458,8 +457,7 @@ impl RouteWorker {
     ) -> Result<PartitionCommand, ApiError> {
         let failures = pending.iter().filter_map(|routed| Some((routed.ack.position, routed.error.clone()?)));
         let failures: BTreeMap<_, _> = failures.collect();
-        let counts_failures = self.broker.cluster.router.groups().level() >= EXCLUSIONS_LEVEL;
-        if copies.is_empty() && (failures.is_empty() || !counts_failures) {
+        if copies.is_empty() && failures.is_empty() {
             return Ok(PartitionCommand::Transact(transaction));
         }
         let dead_letters = self.subscription.dead_letter.is_some() && !failures.is_empty();

@@ -1,6 +1,6 @@
 //! `SagaService`. A saga is an event stream in the topic `BUS.sagas`, and each message holds its whole state. An
 //! operation reads the last state, applies the model's transition, and appends the result if the stream is unchanged.
-//! Any node can do that. The workers of earlier SDK releases do the same themselves, possibly at the same time.
+//! Any node can do that. A client may also append states itself, possibly at the same time.
 //!
 //! Before a worker runs an attempt of a step, a state called a claim is appended. It keeps other workers from running
 //! that step until the attempt is reported or has timed out.
@@ -26,7 +26,6 @@ mod token;
 
 use std::time::Duration;
 
-use quorate_model::level::SAGAS_LEVEL;
 use quorate_model::saga::{SagaError, sagas_topic, step_subscription};
 use quorate_model::{Reason, SubscriptionName, TopicName};
 
@@ -34,18 +33,9 @@ use crate::log::convert;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::PULL_WAIT_MS_MAX;
-use crate::session::Session;
 
 /// The most time that a request's `wait` leaves before the request's deadline, for the work after the wait.
 const WAIT_MARGIN_MAX: Duration = Duration::from_secs(3);
-
-impl Session {
-    /// Refuses to change sagas while a leader may be too old to time claims and to enforce deadlines.
-    async fn check_sagas_level(&self) -> Result<(), ApiError> {
-        let is_reached = self.cluster.find(|map| (map.writable_level() >= SAGAS_LEVEL).then_some(())).await?;
-        is_reached.ok_or_else(|| ApiError::not_yet_supported(SAGAS_LEVEL, &self.cluster.map.current()))
-    }
-}
 
 impl From<SagaError> for ApiError {
     fn from(error: SagaError) -> Self {

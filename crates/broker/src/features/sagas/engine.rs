@@ -1,7 +1,7 @@
 //! [`SagaWatches`]: the claims, the stuck sagas and the metrics of the saga partitions that this node leads.
 //!
-//! A leader reads each new message of its log. So it also sees the states that the workers of earlier SDK releases
-//! append themselves. Nothing here is replicated: a new leader restarts the timer of every claim.
+//! A leader reads each new message of its log. So it also sees the states that clients append themselves. Nothing
+//! here is replicated: a new leader restarts the timer of every claim.
 
 mod claims;
 mod metrics;

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{join_all, join3};
-use quorate_model::level::SAGAS_LEVEL;
 use quorate_model::saga::{DEADLINE, SagaEvent, SagaStatus, bus_of, deadlines_subscription, filter};
 use quorate_model::{ClusterMap, GroupId, SubscriptionInfo};
 use tokio::time::sleep;
@@ -120,7 +119,7 @@ async fn enforce_deadlines(broker: &Arc<Broker>, watch: &Watch) {
         let map = Arc::clone(&maps.borrow_and_update());
         // A subscription with another topic or filter isn't the bus's, and its messages aren't timers.
         let is_own = |it: &&Arc<SubscriptionInfo>| it.topic == watch.partition.id.topic && it.filter == expected;
-        let found = map.subscription(&name).filter(is_own).filter(|_| map.writable_level() >= SAGAS_LEVEL).cloned();
+        let found = map.subscription(&name).filter(is_own).cloned();
         drop(map);
         let Some(subscription) = found else {
             if maps.changed().await.is_err() {

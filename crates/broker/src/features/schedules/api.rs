@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use quorate_model::access::{AccessMode, Permission};
 use quorate_model::batch::kafka::partition_for_record;
-use quorate_model::level::{SCHEDULE_DETAILS_LEVEL, SCHEDULES_LEVEL};
 use quorate_model::meta::Owner;
-use quorate_model::meta::schedules::{Definition, Schedule, ScheduleChange, ScheduleCommand, ScheduleRejected, Timing};
+use quorate_model::meta::schedules::{Definition, Schedule, ScheduleChange, ScheduleCommand, ScheduleRejected};
 use quorate_model::{ClusterMap, MetaCommand, MetaRejected, Reason, ScheduleName, TopicName, TopicState};
 use quorate_proto::v1;
 
@@ -58,15 +57,12 @@ impl Session {
         let schedule = schedule.ok_or_else(|| ApiError::missing("schedule"))?;
         let name = ScheduleName::parse(&schedule.name)?;
         let is_paused = schedule.paused;
-        let map = self.map_with_schedules(deadline).await?;
+        let map = self.cluster.known_map(deadline).await?;
         let topic = TopicName::parse(&schedule.topic).map_err(|error| ApiError::from(error).with("field", &"topic"))?;
         let now_ms = self.certain_time(deadline).await?;
         // The definition is validated before the topic is looked up, so that the schedules in a file can be checked
         // before their topics are created.
         let (timing, missed, message) = convert::definition(schedule)?;
-        if matches!(timing, Timing::IntervalFrom { .. }) && map.writable_level() < SCHEDULE_DETAILS_LEVEL {
-            return Err(ApiError::not_yet_supported(SCHEDULE_DETAILS_LEVEL, &map).with("field", &"start_time"));
-        }
         let topic = self.cluster.topic(topic.as_str()).await?;
         self.cluster.check_open(topic.id).await?;
         let definition = Definition { topic: topic.id, timing, missed, message };
@@ -132,9 +128,7 @@ impl Session {
     ) -> Result<v1::PauseScheduleResponse, ApiError> {
         let (name, _) = self.changeable(&request.name, deadline).await?;
         // A pause must also work while the clocks disagree. A wrong time changes only the count of dropped occurrences.
-        let has_time = self.cluster.map.current().writable_level() >= SCHEDULE_DETAILS_LEVEL;
-        let pause = if has_time { ScheduleChange::PauseAt(self.now_ms()) } else { ScheduleChange::Pause };
-        self.change_schedule(name.clone(), pause, deadline).await?;
+        self.change_schedule(name.clone(), ScheduleChange::PauseAt(self.now_ms()), deadline).await?;
         Ok(v1::PauseScheduleResponse { schedule: Some(self.described(name, deadline).await?) })
     }
 
@@ -193,18 +187,10 @@ impl Session {
             || topic.is_some_and(|topic| self.may(Permission::TopicsDelete, topic.name.as_str()))
     }
 
-    async fn map_with_schedules(&self, deadline: Deadline) -> Result<Arc<ClusterMap>, ApiError> {
-        let map = self.cluster.known_map(deadline).await?;
-        if map.writable_level() < SCHEDULES_LEVEL {
-            return Err(ApiError::not_yet_supported(SCHEDULES_LEVEL, &map));
-        }
-        Ok(map)
-    }
-
     /// Finds a schedule that may be changed. Fails while its topic is being imported, for example by a mirror.
     async fn changeable(&self, name: &str, deadline: Deadline) -> Result<Named, ApiError> {
         let name = ScheduleName::parse(name)?;
-        self.map_with_schedules(deadline).await?;
+        self.cluster.known_map(deadline).await?;
         let (name, schedule) = self.existing_schedule(name).await?;
         self.cluster.check_open(schedule.definition.topic).await?;
         Ok((name, schedule))

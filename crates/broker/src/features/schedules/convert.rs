@@ -1,7 +1,5 @@
 //! Converts schedules from and to `quorate.v1`.
 
-use std::time::Duration;
-
 use quorate_model::access::Permission;
 use quorate_model::limits::{ATTRIBUTES_MAX, MISSED_OCCURRENCES_MAX, PRIORITY_MAX, SCHEDULE_MESSAGE_BYTES_MAX};
 use quorate_model::meta::schedules::{Definition, Missed, Schedule, Template, Timing};
@@ -10,7 +8,7 @@ use quorate_proto::v1::{self, MissedPolicy};
 
 use super::engine::{MANUAL_ATTRIBUTE, NAME_ATTRIBUTE, PLANNED_ATTRIBUTE, Times};
 use super::warnings;
-use crate::log::convert;
+use crate::log::convert::{self, wire_duration};
 use crate::platform::error::ApiError;
 use crate::session::Session;
 
@@ -155,12 +153,11 @@ impl Session {
         let times = Times::of(timing).ok().filter(|_| is_running);
         let next_times = times.iter().flat_map(|it| it.all_after(self.now_ms())).take(NEXT_TIMES);
 
-        let duration = |ms: u64| prost_types::Duration::try_from(Duration::from_millis(ms)).ok();
         let (cron, time_zone, interval, start_time) = match timing {
             Timing::Cron { expression, zone } => (expression.clone(), zone.clone(), None, None),
-            Timing::Interval(ms) => (String::new(), String::new(), duration(*ms), None),
+            Timing::Interval(ms) => (String::new(), String::new(), wire_duration(*ms), None),
             Timing::IntervalFrom { interval_ms, start_ms } => {
-                (String::new(), String::new(), duration(*interval_ms), Some(convert::timestamp(*start_ms)))
+                (String::new(), String::new(), wire_duration(*interval_ms), Some(convert::timestamp(*start_ms)))
             }
         };
         let (missed, missed_limit) = match missed {

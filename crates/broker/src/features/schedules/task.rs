@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_model::PartitionCommand;
-use quorate_model::level::SCHEDULES_LEVEL;
 use quorate_model::partition::schedules::{DetailsBySchedule, ProgressChange, ScheduleStep};
 
 use super::engine::LATE_AFTER_MS;
@@ -37,7 +36,6 @@ pub(crate) fn start(tasks: &Background, broker: &Arc<Broker>) {
     let cleanup = PartitionTask {
         name: "schedule_cleanup",
         period: CLEANUP_PERIOD,
-        level: SCHEDULES_LEVEL,
         due: |partition| Vec::from_iter(cleanup(partition)),
         run: |partition, command| {
             Box::pin(async move { partition.commit(&command, RETENTION_PROPOSAL_TIME).await.map(drop) })

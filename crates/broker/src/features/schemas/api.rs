@@ -3,7 +3,6 @@
 use std::ops::{Bound, RangeBounds};
 
 use quorate_model::access::Permission;
-use quorate_model::level::{SCHEMA_FILES_LEVEL, SCHEMAS_LEVEL};
 use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
 use quorate_model::{ClusterMap, Reason, TopicChange, TopicName};
 use quorate_proto::catalog::{Revision, Schema, SchemaBinding, TopicSettings};
@@ -60,7 +59,7 @@ impl Session {
         let given = Revision { definition, descriptor_set, message_name, ..Revision::default() };
 
         loop {
-            let map = self.map_with_schemas(deadline).await?;
+            let map = self.newest_metadata(deadline).await?;
             let new = || Schema { id: fastrand::u64(..), r#type, ..Schema::default() };
             let mut schema = Schema::load(&map, &name)?.unwrap_or_else(new);
             check_type(&schema, r#type)?;
@@ -80,11 +79,6 @@ impl Session {
                 }
             };
 
-            let for_mode = if schema.compatibility() == Compatibility::Unspecified { 0 } else { SCHEMA_FILES_LEVEL };
-            let needed = schema.revisions.last().map_or(0, |it| it.level).max(for_mode);
-            if map.writable_level() < needed {
-                return Err(ApiError::not_yet_supported(needed, &map));
-            }
             if validate_only {
                 let revision_id = if schema.revisions.len() > count { String::new() } else { revision_id };
                 return Ok(v1::PutSchemaResponse { revision_id, changed: true });
@@ -156,7 +150,7 @@ impl Session {
     ) -> Result<v1::DeleteSchemaResponse, ApiError> {
         let v1::DeleteSchemaRequest { name, revision_id, force } = request;
         loop {
-            let map = self.map_with_schemas(deadline).await?;
+            let map = self.newest_metadata(deadline).await?;
             let mut schema = existing(&map, &name)?;
             let command = if revision_id.is_empty() {
                 if !force {
@@ -190,7 +184,7 @@ impl Session {
         let name = TopicName::parse(&request.topic)?;
         let topic = request.topic.as_str();
         loop {
-            let map = self.map_with_schemas(deadline).await?;
+            let map = self.newest_metadata(deadline).await?;
             let id = map.topic(topic).ok_or_else(|| ApiError::topic_not_found(topic))?.id;
             self.cluster.check_open(id).await?;
             if request.schema.is_some() && id.is_keyed() && topic.ends_with(quorate_model::names::SAGAS_SUFFIX) {
@@ -218,14 +212,6 @@ impl Session {
         }
     }
 
-    async fn map_with_schemas(&self, deadline: Deadline) -> Result<std::sync::Arc<ClusterMap>, ApiError> {
-        let map = self.newest_metadata(deadline).await?;
-        if map.writable_level() < SCHEMAS_LEVEL {
-            return Err(ApiError::not_yet_supported(SCHEMAS_LEVEL, &map));
-        }
-        Ok(map)
-    }
-
     /// Commits a change, and waits until every reachable node applies it to publishers. Returns `false` if the document
     /// has changed since it was read and there is time left, so that the caller reads it again and retries.
     async fn commit_document(
@@ -251,7 +237,7 @@ fn existing(map: &ClusterMap, name: &str) -> Result<Schema, ApiError> {
 fn set_compatibility(schema: &mut Schema, asked: Compatibility) -> Option<String> {
     let (stored, name) = match asked {
         Compatibility::Unspecified => return None,
-        // Full compatibility is stored as unspecified, which needs no higher feature level.
+        // Full compatibility is the default, and is stored as unspecified.
         Compatibility::Full => (Compatibility::Unspecified, "full"),
         Compatibility::Backward => (asked, "backward"),
         Compatibility::Forward => (asked, "forward"),

@@ -2,8 +2,7 @@
 
 use std::ops::Range;
 
-use quorate_model::level::CLEANUP_LEVEL;
-use quorate_model::limits::{DELETED_RANGES_MAX, DELETIONS_MAX};
+use quorate_model::limits::DELETIONS_MAX;
 use quorate_model::partition::TransactionRejected;
 use quorate_model::partition::streams::ANY_VERSION;
 use quorate_model::{Executed, Offset, Reason};
@@ -80,13 +79,9 @@ impl Session {
                     None => ranges.push(offset..offset.next()),
                 }
             }
-            // Below the feature level at which logs are rewritten, a partition never frees its deleted ranges. A stream
-            // with more ranges than it can hold is refused, because it could be deleted only in part.
-            let limit =
-                if self.cluster.router.groups().level() >= CLEANUP_LEVEL { RANGES_MAX } else { DELETED_RANGES_MAX };
-            if ranges.len() > limit {
-                let text = format!("the stream's events form more than {limit} ranges, which is the limit");
-                return Err(ApiError::new(Reason::TooManyDeleted, text).with("limit", &limit));
+            if ranges.len() > RANGES_MAX {
+                let text = format!("the stream's events form more than {RANGES_MAX} ranges, which is the limit");
+                return Err(ApiError::new(Reason::TooManyDeleted, text).with("limit", &RANGES_MAX));
             }
             if !page.more {
                 return Ok((ranges, page.version));

@@ -1,10 +1,7 @@
 //! Converts subscriptions between protobuf types and model types.
 
-use std::time::Duration;
-
 use quorate_filter::{Filter, Template};
-use quorate_model::level::LOOPS_LEVEL;
-use quorate_model::limits::{ACK_DEADLINE_MS_DEFAULT, ATTRIBUTES_MAX};
+use quorate_model::limits::ACK_DEADLINE_MS_DEFAULT;
 use quorate_model::meta::numbered::Setting;
 use quorate_model::{
     ClusterMap, DeadLetterPolicy, Destination, Reason, Record, RetryPolicy, Route, Strategy, SubscriptionInfo, TopicId,
@@ -13,7 +10,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::retry_policy::{Backoff, Explicit, Exponential, Fixed, Immediate, Linear};
 
 use crate::delivery::convert::controls;
-use crate::log::convert::{duration_ms, timestamp};
+use crate::log::convert::{duration_ms, timestamp, wire_duration};
 use crate::log::read::Start;
 use crate::platform::error::ApiError;
 
@@ -142,24 +139,6 @@ pub fn filter(text: String) -> Result<String, ApiError> {
     Ok(text)
 }
 
-/// Refuses expressions that use `exists`, `all` or `publisher_id` until all nodes know those. A leader of an older
-/// release would stop delivering.
-pub(crate) fn check_level(subscription: &v1::Subscription, map: &ClusterMap) -> Result<(), ApiError> {
-    if map.writable_level() >= LOOPS_LEVEL {
-        return Ok(());
-    }
-    let route = subscription.route.iter();
-    let templates = route.flat_map(|route| route.set_attributes.values().chain([&route.ordering_key, &route.data]));
-    // A route with more attributes is refused later, so the rest needn't be compiled.
-    let mut templates = templates.take(ATTRIBUTES_MAX + 2);
-    if Filter::compile(&subscription.filter).is_ok_and(|filter| filter.level() >= LOOPS_LEVEL)
-        || templates.any(|text| Template::compile(text).is_ok_and(|template| template.level() >= LOOPS_LEVEL))
-    {
-        return Err(ApiError::not_yet_supported(LOOPS_LEVEL, map));
-    }
-    Ok(())
-}
-
 /// Parses a retry policy, or returns the default if it is absent. The model checks its limits.
 pub(crate) fn retry_policy(wire: Option<v1::RetryPolicy>) -> Result<RetryPolicy, ApiError> {
     let Some(policy) = wire else { return Ok(RetryPolicy::default()) };
@@ -213,11 +192,6 @@ fn milliseconds(duration: prost_types::Duration, field: &str) -> Result<u64, Api
     duration_ms(duration, field, 0..=u64::MAX)
 }
 
-/// A subscription's durations are all limited, so they always fit a protobuf duration.
-fn wire_duration(ms: u64) -> Option<prost_types::Duration> {
-    prost_types::Duration::try_from(Duration::from_millis(ms)).ok()
-}
-
 #[cfg(test)]
 mod tests {
     use quorate_model::Reason;
@@ -260,18 +234,6 @@ mod tests {
         assert!(text.starts_with("retry_policy.explicit.pauses: \"-1 s 0 ns\""), "{text}");
         let endless = prost_types::Duration { seconds: i64::MAX, nanos: 0 };
         assert!(ack_deadline_ms(Some(endless)).is_err());
-    }
-
-    #[test]
-    fn expressions_with_exists_are_refused_until_all_nodes_know_them() {
-        let check = |filter: &str, data: &str| {
-            let route = Some(v1::Route { data: data.to_owned(), ..Default::default() });
-            let subscription = v1::Subscription { filter: filter.to_owned(), route, ..Default::default() };
-            check_level(&subscription, &ClusterMap::default()).map_err(|error| error.reason())
-        };
-        let with_loop = "json.items.exists(it, it > 1)";
-        assert_eq!(check("json.total > 1", "json.id"), Ok(()));
-        assert_eq!([check(with_loop, ""), check("", with_loop)], [Err(Reason::NotYetSupported); 2]);
     }
 
     #[test]

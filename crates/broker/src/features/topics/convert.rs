@@ -16,7 +16,7 @@ use quorate_model::meta::unhandled::Unhandled;
 use quorate_model::{ClusterMap, Partitioner, Reason, Retention, TopicSettings, TopicSettingsChange, TopicState};
 use quorate_proto::v1;
 
-use crate::log::convert::{duration_ms, mask, timestamp};
+use crate::log::convert::{duration_ms, mask, timestamp, wire_duration};
 use crate::platform::error::ApiError;
 use crate::session::permissions::removing_fields;
 
@@ -107,7 +107,7 @@ pub(crate) fn change(
 
     let acknowledged_ms = is_meant("acknowledged_retention").then(|| acknowledged_ms(topic)).transpose()?;
     let is_queue = Some(topic.queue).filter(|is_queue| is_meant("queue") && *is_queue != present.cleanup.is_queue);
-    // Unchanged values need no command of feature level 4, so a client may send back the topic that it has read.
+    // Unchanged values are left out, so that a client may send back the topic that it has read.
     let cleanup = CleanupChange {
         acknowledged_ms: acknowledged_ms.filter(|ms| *ms != present.cleanup.acknowledged_ms || is_queue.is_some()),
         is_queue,
@@ -263,10 +263,6 @@ fn wire_compaction(kafka: &KafkaSettings, started: bool) -> Option<v1::Compactio
     })
 }
 
-fn wire_duration(ms: u64) -> Option<prost_types::Duration> {
-    Duration::from_millis(ms).try_into().ok()
-}
-
 /// Parses a topic's retention limits. An absent field means no limit.
 pub(crate) fn retention(wire: v1::Retention) -> Result<Retention, ApiError> {
     let age_ms = wire.age.map(|age| duration_ms(age, "topic.retention.age", 1..=u64::MAX)).transpose()?;
@@ -274,7 +270,7 @@ pub(crate) fn retention(wire: v1::Retention) -> Result<Retention, ApiError> {
 }
 
 fn wire_retention(retention: &Retention) -> v1::Retention {
-    let age = retention.age_ms.map(Duration::from_millis).and_then(|age| prost_types::Duration::try_from(age).ok());
+    let age = retention.age_ms.and_then(wire_duration);
     v1::Retention { age, bytes: retention.bytes, messages: retention.messages }
 }
 

@@ -6,7 +6,6 @@
 
 use futures::FutureExt as _;
 use futures::stream::{self, StreamExt as _};
-use quorate_model::level::ENDS_LEVEL;
 use quorate_model::meta::cleanup::CleanupChange;
 use quorate_model::{ClusterMap, PartitionCommand, SubscriptionId, TopicState};
 
@@ -29,7 +28,7 @@ impl Session {
         deadline: Deadline,
     ) {
         let changed = map.cleanup(topic.id).changed(change, map.kafka_settings(topic.id));
-        if map.reports_abandoned(topic.id) || !changed.reports_abandoned() || map.writable_level() < ENDS_LEVEL {
+        if map.reports_abandoned(topic.id) || !changed.reports_abandoned() {
             return;
         }
 

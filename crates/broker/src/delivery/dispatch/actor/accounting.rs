@@ -1,8 +1,6 @@
-//! Chooses the commands that record how messages ended. Newer commands record more, but may be proposed only once the
-//! cluster has their feature level.
+//! Chooses the commands that record how messages ended.
 
 use quorate_model::PartitionCommand;
-use quorate_model::level::{EXCLUSIONS_LEVEL, OUTCOMES_LEVEL, TRACE_LEVEL};
 use quorate_model::partition::subscription::{Accounting, Settlement};
 
 use super::DispatchLoop;
@@ -14,18 +12,15 @@ impl DispatchLoop {
         shift_times(&mut settlement, step_ms);
         let notes = self.dispatcher.notes(self.clock.now_ms()).shifted(step_ms);
 
-        let level = self.cluster.router.groups().level();
         let exclusions = self.dispatcher.exclusions();
         let cancelled = self.dispatcher.cancellations();
         let has_failures = !settlement.dead.is_empty() || settlement.expired > 0;
-        if !cancelled.is_empty() || (level >= OUTCOMES_LEVEL && has_failures) {
+        if !cancelled.is_empty() || has_failures {
             PartitionCommand::Account(Accounting::SettleWithOutcomes(settlement, notes, exclusions, cancelled))
-        } else if level >= EXCLUSIONS_LEVEL && !exclusions.is_empty() {
+        } else if !exclusions.is_empty() {
             PartitionCommand::Account(Accounting::Settle(settlement, notes, exclusions))
-        } else if level >= TRACE_LEVEL {
-            PartitionCommand::SettleNoted(settlement, notes)
         } else {
-            PartitionCommand::Settle(settlement)
+            PartitionCommand::SettleNoted(settlement, notes)
         }
     }
 
@@ -33,7 +28,7 @@ impl DispatchLoop {
     /// before it was published.
     pub(super) fn dead_letter_command(&self, number: u32, is_lost: bool) -> PartitionCommand {
         let subscription = self.subscription;
-        if is_lost && self.cluster.router.groups().level() >= EXCLUSIONS_LEVEL {
+        if is_lost {
             PartitionCommand::Account(Accounting::DeadLetterLost { subscription, number })
         } else {
             PartitionCommand::DeadLettersSent { subscription, next: number + 1 }

@@ -5,7 +5,6 @@ use std::sync::{Arc, LazyLock};
 use futures::FutureExt;
 use quorate_consensus::{RaftGroup, Repeats};
 use quorate_model::batch::kafka::{omit_headers, partition_for_record};
-use quorate_model::level::KAFKA_LIMITS_LEVEL;
 use quorate_model::limits::ATTRIBUTES_MAX;
 use quorate_model::partition::subscription::{DeadLetter, DeadLetterOutbox};
 use quorate_model::provenance::{SHARE_GROUP_PREFIX, is_provenance};
@@ -219,7 +218,7 @@ fn place(
     record: &Record,
 ) -> u32 {
     let count = topic.partition_count().max(1);
-    if topic.id.has_fixed_placement() && map.writable_level() >= KAFKA_LIMITS_LEVEL {
+    if topic.id.has_fixed_placement() {
         partition_for_record(topic.id, record, count).unwrap_or(source.id.index % count)
     } else if map.keeps_source_partition(topic.id) {
         source.id.index % count

@@ -6,7 +6,6 @@
 
 use futures::FutureExt;
 use quorate_model::PartitionCommand;
-use quorate_model::level::ENDS_LEVEL;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::partition::subscription::{EndsStep, FilterVersion};
 
@@ -15,7 +14,7 @@ use super::DispatchLoop;
 /// The next step that the actor must take so that the record of ends knows the current filter.
 #[derive(Clone, Copy, Default)]
 pub(super) enum FilterNote {
-    /// The record knows the actor's filter, or the cluster keeps no such records yet.
+    /// The record knows the actor's filter.
     #[default]
     Done,
     /// The record must be compared with the filter.
@@ -30,13 +29,13 @@ impl DispatchLoop {
     /// The subscription's filter, if the record doesn't know it.
     fn unnoted_filter(&self) -> Option<FilterVersion> {
         let map = self.map.borrow().clone();
-        let info = map.subscription_by_id(self.subscription).filter(|_| map.writable_level() >= ENDS_LEVEL)?;
+        let info = map.subscription_by_id(self.subscription)?;
         let filter = map.filter_version(info);
         let is_noted = self.group.look(|machine| Some(machine.subscriptions().get(info.id)?.has_noted(filter)))??;
         (!is_noted).then_some(filter)
     }
 
-    /// Follows a change of the cluster map, which may have a new filter or feature level.
+    /// Follows a change of the cluster map, which may have a new filter.
     pub(super) fn follow_filter(&mut self) {
         if matches!(self.filter_note, FilterNote::Done | FilterNote::Check)
             && let Some(filter) = self.unnoted_filter()
@@ -63,8 +62,6 @@ impl DispatchLoop {
         };
         let Some(filter) = filter else { return false };
 
-        // The cluster map has this feature level already, but the Raft groups may not have been told yet.
-        self.cluster.router.groups().raise_level(ENDS_LEVEL);
         let step = EndsStep::NoteFilter { subscription: self.subscription, filter };
         let command = PartitionCommand::Cleanup(CleanupStep::Ends(step)).encode();
         let group = self.group.clone();

@@ -2,7 +2,6 @@
 //! letters were sent, or the dead letters of a route were redriven.
 
 use futures::FutureExt;
-use quorate_model::level::{CONTROLS_LEVEL, ENDS_LEVEL};
 use quorate_model::limits::REDRIVE_MESSAGES_MAX;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::partition::subscription::deliver::DispatchLimits;
@@ -24,8 +23,7 @@ impl DispatchLoop {
     /// Makes the messages of the oldest unsent dead letters unsettled again, and then drops those letters. The
     /// subscription no longer has a dead-letter policy, so the letters would otherwise wait forever.
     pub(super) async fn reopen_dead_letters(&mut self, info: &SubscriptionInfo) -> Result<(), End> {
-        // Below this feature level, the letters wait. A new level changes the cluster map, which triggers a retry.
-        if self.map.borrow().writable_level() < CONTROLS_LEVEL || is_planted(Bug::LettersNotReopened) {
+        if is_planted(Bug::LettersNotReopened) {
             return Ok(());
         }
 
@@ -49,7 +47,6 @@ impl DispatchLoop {
         let retries_max = u32::try_from(retries_max).unwrap_or(u32::MAX);
         let messages = letters.iter().filter_map(|(_, message)| *message).collect();
         let redrive = PartitionCommand::Redrive(Redrive { subscription, retries_max, messages });
-        let keeps_unhandled = self.cluster.router.groups().level() >= ENDS_LEVEL;
         let group = self.group.clone();
 
         let reopen = async move {
@@ -61,10 +58,8 @@ impl DispatchLoop {
             let Some(next) = done.last().map(|(number, _)| number + 1) else {
                 return Err(End::Letter("the subscription has too many retries to deliver it again".to_owned()));
             };
-            let drop_letters = match keeps_unhandled {
-                true => PartitionCommand::Cleanup(CleanupStep::Ends(EndsStep::DropLetters { subscription, next })),
-                false => PartitionCommand::DeadLettersSent { subscription, next },
-            };
+            let drop_letters =
+                PartitionCommand::Cleanup(CleanupStep::Ends(EndsStep::DropLetters { subscription, next }));
             confirmed(propose(group, drop_letters).await?)
         };
         self.letter = Some(beside(reopen).boxed());

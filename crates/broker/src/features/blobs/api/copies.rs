@@ -1,7 +1,6 @@
 //! `ExportBlob` and `ImportBlob`. An imported blob keeps its id, and is stored among the cluster's own objects.
 
 use quorate_model::blob::{BlobId, PART_BYTES};
-use quorate_model::level::BLOB_COPIES_LEVEL;
 use quorate_model::{Reason, TopicId};
 use quorate_proto::v1;
 
@@ -75,12 +74,6 @@ impl Session {
         let is_last = part.map(|number| check_part(number, content.len() as u64, size)).transpose()?;
         let importing = self.cluster.find(|map| map.is_importing(topic).then_some(())).await?;
         importing.ok_or_else(|| ApiError::new(Reason::ImportRefused, format!("topic {topic} isn't being imported")))?;
-        let map = self.cluster.map.current();
-        // The blob cleanup of an older node would take the imported blob for unused, because messages name it by
-        // another cluster's id.
-        if map.writable_level() < BLOB_COPIES_LEVEL {
-            return Err(ApiError::not_yet_supported(BLOB_COPIES_LEVEL, &map));
-        }
         let _transfer = self.cluster.blobs.begin_transfer(self.fairness_key().producer_scope())?;
         let area = self.own_area(id)?;
         let file = area.file(id);

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes};
 use futures::TryStreamExt;
 use quorate_model::blob::BlobId;
-use quorate_model::level::UPKEEP_LEVEL;
 use quorate_model::{ClusterId, Offset, Reason, TopicId};
 use quorate_storage::StoredBatch;
 use xxhash_rust::xxh3::xxh3_64;
@@ -129,8 +128,7 @@ impl References {
             }
         }
 
-        let may_save = session.cluster.map.current().writable_level() >= UPKEEP_LEVEL && !self.is_partial;
-        if may_save && self.bytes - self.saved_bytes > SMALL_LOG_BYTES {
+        if !self.is_partial && self.bytes - self.saved_bytes > SMALL_LOG_BYTES {
             // A failure to save is only reported. A full store refuses the write, and only a pass that succeeds frees
             // space there.
             let saved = area.save_references(partition.id, self.encode()).await;

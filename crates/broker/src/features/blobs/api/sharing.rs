@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use quorate_consensus::Repeats;
 use quorate_model::Reason;
-use quorate_model::level::BLOB_COPIES_LEVEL;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
@@ -60,12 +59,7 @@ impl Session {
         let why = loop {
             let markers = area.update_markers(self.cluster.node).await?;
             let map = self.cluster.map.current();
-            // Nodes of older versions write no markers.
-            match area
-                .store
-                .disagreement(&markers, &map, map.nodes.len() / 2 + 1)
-                .filter(|_| map.writable_level() >= BLOB_COPIES_LEVEL)
-            {
+            match area.store.disagreement(&markers, &map, map.nodes.len() / 2 + 1) {
                 None => return Ok(()),
                 Some(why) if Instant::now() >= until => break why,
                 Some(_) => sleep(MARKERS_POLL).await,

@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use quorate_model::access::{Permission, Resource};
 use quorate_model::blob::{BlobId, BlobReference, CHUNK_BYTES_MAX, is_sha256};
-use quorate_model::level::{BLOB_COPIES_LEVEL, BLOBS_LEVEL};
 use quorate_model::{Reason, TopicName};
 use quorate_proto::v1::{self, PublishBlobRequest, PublishBlobResponse};
 
@@ -79,10 +78,8 @@ async fn begin(
     let max_bytes = cluster.blobs.settings()?.max_bytes;
     let topic = cluster.topic(TopicName::parse(&name)?.as_str()).await?;
     cluster.check_open(topic.id).await?;
-    let map = cluster.map.current();
-    let level = if cluster.blobs.settings()?.keys.is_some() { BLOB_COPIES_LEVEL } else { BLOBS_LEVEL };
-    let cluster_id = map.id.filter(|_| map.writable_level() >= level);
-    let area = cluster.blobs.area(cluster_id.ok_or_else(|| ApiError::not_yet_supported(level, &map))?)?;
+    session.wait_for_cluster_id(session.deadline.for_election()).await;
+    let area = cluster.blobs.area(cluster.map.current().id.ok_or_else(|| cluster.no_metadata_leader())?)?;
 
     // Refuse an invalid message before the upload instead of after it.
     let sha256 = sha256_of(&first)?;

@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_filter::Filter;
-use quorate_model::level::ENDS_LEVEL;
 use quorate_model::partition::OffsetSet;
-use quorate_model::partition::jobs::JobsStep;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::partition::subscription::{EndsStep, KnownEnds, LanePosition, Position};
 use quorate_model::sabotage::{Bug, is_planted};
@@ -117,13 +115,8 @@ impl LedPartition<'_> {
         let mut handled = if is_planted(Bug::RecordAssumesHandled) { &search.stored } else { &search.handled }.clone();
         handled &= &search.stored;
         handled.compress();
-        let step = if self.cluster.router.groups().level() >= ENDS_LEVEL {
-            CleanupStep::Ends(EndsStep::Confirm(handled))
-        } else {
-            CleanupStep::Jobs(JobsStep::Confirm(search.stored.clone().without(&handled)))
-        };
         state.confirmation = None;
-        self.propose(step).await
+        self.propose(CleanupStep::Ends(EndsStep::Confirm(handled))).await
     }
 
     fn begin_confirmation(&self) -> Confirmation {

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use quorate_model::Offset;
-use quorate_model::level::JOBS_LEVEL;
 use quorate_model::meta::unhandled::Unhandled;
 use quorate_model::partition::OffsetSet;
 use quorate_model::partition::jobs::JobsStep;
@@ -76,7 +75,7 @@ impl LedPartition<'_> {
         let bytes = freed_bytes(&offsets);
 
         let has_tier = self.map.local_retention(self.id.topic).is_some() || self.look(|it| it.tier().is_used());
-        if self.id.topic.is_keyed() || has_tier || self.map.writable_level() < JOBS_LEVEL {
+        if self.id.topic.is_keyed() || has_tier {
             return Ok(bytes);
         }
 

@@ -12,7 +12,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use quorate_consensus::ReadError;
-use quorate_model::level::ENDS_LEVEL;
 use quorate_model::partition::OffsetSet;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::partition::subscription::EndsStep;
@@ -54,7 +53,7 @@ impl LedPartition<'_> {
     pub(super) async fn drop_error_texts(&self) -> Result<(), ApiError> {
         let requests = self.map.rewrite_requests(self.id.topic, self.group.id());
         let is_requested = self.look(|machine| requests.is_beyond(machine.rewrites().fulfilled));
-        if !is_requested || self.is_copy() || self.cluster.router.groups().level() < ENDS_LEVEL {
+        if !is_requested || self.is_copy() {
             return Ok(());
         }
 

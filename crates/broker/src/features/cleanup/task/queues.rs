@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use quorate_consensus::{Counted, Exempt};
-use quorate_model::level::ENDS_LEVEL;
 use quorate_model::limits::LOG_SEGMENTS_PER_LIMIT;
 use quorate_model::meta::unhandled::Unhandled;
 use quorate_model::partition::OffsetSet;
@@ -180,10 +179,10 @@ impl LedPartition<'_> {
     /// The step that frees the messages before `offset`, which no subscription in the newest map needs. The map of a
     /// copy may still lack a subscription of its source, so that subscription must count the messages as lost.
     fn trim_step(&self, offset: Offset, seeks: u64) -> CleanupStep {
-        if self.cluster.router.groups().level() >= ENDS_LEVEL && !self.is_copy() {
-            CleanupStep::TrimUnpromised { offset, seeks }
-        } else {
+        if self.is_copy() {
             CleanupStep::TrimSettled { offset, seeks }
+        } else {
+            CleanupStep::TrimUnpromised { offset, seeks }
         }
     }
 
@@ -275,8 +274,8 @@ impl LedPartition<'_> {
         Some(found.map_or((0, 0), |(_, record)| (record.options.deliver_at_ms, record.options.expire_at_ms)))
     }
 
-    /// If the oldest needed message has expired, asks its subscription's actor to settle expired messages. Without
-    /// `retention.expire_without_subscriber`, the actor does that only while it delivers.
+    /// If the oldest needed message has expired, asks its subscription's actor to settle expired messages. If
+    /// `retention.expire_without_subscriber` is false, the actor does that only while it delivers.
     pub(super) fn expire_oldest(&self, dispatch: &Dispatch, blocker: Option<&Blocker>) -> Result<(), ApiError> {
         let Some(Blocker::Subscription(name)) = blocker else { return Ok(()) };
         // A mirror's or a restore's copy gets its positions from its source, so it must not settle messages itself.

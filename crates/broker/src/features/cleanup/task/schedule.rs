@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_consensus::DiskSpace;
-use quorate_model::level::REWRITE_KINDS_LEVEL;
 use quorate_model::limits::DELETED_RANGES_MAX;
 use quorate_model::meta::cleanup::CompactionRules;
 use quorate_model::partition::rewrite::{CleanupStep, Purpose, Requests, Rewrite};
@@ -60,7 +59,7 @@ impl Cleaner {
             && let Some(blocker) = led.compaction_blocker(&rewrite, state).await?
         {
             // The worker must not choose the survivors while the compaction is made partial.
-            let may_limit = led.has_rewrite_kinds() && !self.ready.lock().iter().any(|it| it.id() == led.group.id());
+            let may_limit = !self.ready.lock().iter().any(|it| it.id() == led.group.id());
             if !led.end_wait(&rewrite, &blocker, may_limit, state).await? {
                 return Ok(Some(blocker));
             }
@@ -98,15 +97,10 @@ impl LedPartition<'_> {
         self.map.kafka_settings(self.id.topic).compaction_rules()
     }
 
-    pub(super) fn has_rewrite_kinds(&self) -> bool {
-        self.cluster.router.groups().level() >= REWRITE_KINDS_LEVEL
-    }
-
     /// Whether the partition has used its outbox, but doesn't track yet which log entries have outbox entries. Without
     /// that, every erasure needs a rewrite.
     pub(super) fn has_to_track_staged(&self) -> bool {
-        self.has_rewrite_kinds()
-            && self.look(|it| !it.tracks_staged() && !it.outgoing().is_unused() && !it.is_importing())
+        self.look(|it| !it.tracks_staged() && !it.outgoing().is_unused() && !it.is_importing())
     }
 
     /// Aborts a replacement of the log if its importer has stopped sending copies, or if a disk has no space left.
@@ -165,7 +159,7 @@ impl LedPartition<'_> {
         }
         let has_staged =
             erases && self.look(PartitionMachine::may_store_staged) && !is_planted(Bug::ErasureSkipsStaged);
-        if has_staged && self.has_rewrite_kinds() && !self.look(PartitionMachine::tracks_staged) {
+        if has_staged && !self.look(PartitionMachine::tracks_staged) {
             // From now on, the partition tracks which log entries hold outbox entries or half messages. The next
             // erasure then needs no rewrite for them, unless the partition has stored further ones.
             self.propose(CleanupStep::TrackStaged).await?;
@@ -174,9 +168,7 @@ impl LedPartition<'_> {
         let rules = self.rules();
         let now_ms = self.now_ms();
         let log = self.log_facts(&rules, now_ms, has_staged).await;
-        // Only a partial compaction can avoid the wait for a minimum lag, and older nodes don't know that kind.
-        let waits_for_lag = rules.min_lag_ms > 0 && !self.has_rewrite_kinds();
-        let mut plan = plan_rewrite(requests, fulfilled, log, state.skips_compaction || waits_for_lag);
+        let mut plan = plan_rewrite(requests, fulfilled, log, state.skips_compaction);
 
         // A leftover of a removed message is a further reason for a rewrite, but finding one takes a long search.
         if erases && !plan.needs_rewrite {

@@ -232,8 +232,7 @@ impl Session {
         let (consumer, share) = match partitions.get(partition_of(name) as usize) {
             Some(partition) => {
                 let mut answer = self.query_groups(partition, Query::Details(name.to_owned()), deadline).await?;
-                // A coordinator of 0.4.0 describes no share group.
-                (answer.groups.pop(), answer.share_groups.pop().or_else(|| self.share_group_without_coordinator(name)))
+                (answer.groups.pop(), answer.share_groups.pop())
             }
             None => (None, self.share_group_without_coordinator(name)),
         };

@@ -21,7 +21,6 @@ use std::sync::Arc;
 
 use quorate_model::access::Permission;
 use quorate_model::coordinator::GROUP_ID_BYTES_MAX;
-use quorate_model::level::SHARE_GROUPS_LEVEL;
 use quorate_model::meta::share_groups::{ShareChange, ShareCommand};
 use quorate_model::{ClusterMap, MetaCommand, MetaReply, Reason};
 
@@ -37,24 +36,14 @@ pub use self::sessions::{CLOSE_EPOCH, OPEN_EPOCH, ShareRequest, ShareSessionOwne
 pub use self::settings::{SHARE_SETTINGS, ShareSetting};
 pub use crate::features::kafka::engine::coordinator::share_groups::{ShareError, ShareMember, ShareMembers};
 
+fn check_group_id(group: &str) -> Result<(), ApiError> {
+    check_length("length of the group id", group, GROUP_ID_BYTES_MAX)
+}
+
 impl Session {
-    /// Whether all nodes know share groups.
-    #[must_use]
-    pub fn offers_share_groups(&self) -> bool {
-        self.cluster.map.current().writable_level() >= SHARE_GROUPS_LEVEL
-    }
-
-    /// Checks the id of a share group, and the cluster's feature level.
-    fn check_share_group(&self, group: &str) -> Result<(), ApiError> {
-        if !self.offers_share_groups() {
-            return Err(ApiError::not_yet_supported(SHARE_GROUPS_LEVEL, &self.cluster.map.current()));
-        }
-        check_length("length of the group id", group, GROUP_ID_BYTES_MAX)
-    }
-
     /// Admits a request with a permission on a share group, and returns the coordinator if it is on this node.
     async fn share_coordinator(&self, permission: Permission, group: &str) -> Result<Arc<LedCoordinator>, ApiError> {
-        self.check_share_group(group)?;
+        check_group_id(group)?;
         self.coordinator_for(permission, group).await
     }
 

@@ -35,7 +35,6 @@ use quorate_consensus::RaftGroup;
 use quorate_model::coordinator::{
     CoordinatorCommand, CoordinatorEntry, CoordinatorReply, GROUPS_TOPIC, PARTITIONS, partition_of,
 };
-use quorate_model::level::KAFKA_LEVEL;
 use quorate_model::{ClusterMap, PartitionCommand, Retention, TopicName};
 use tokio::sync::watch;
 
@@ -83,9 +82,6 @@ impl Coordinators {
         let map = self.cluster.known_map(deadline).await?;
         if map.topic(GROUPS_TOPIC).is_some() {
             return Ok(());
-        }
-        if map.writable_level() < KAFKA_LEVEL {
-            return Err(ApiError::not_yet_supported(KAFKA_LEVEL, &map));
         }
         let unlimited = Retention { age_ms: None, bytes: None, messages: None };
         self.cluster.create_system_topic(TopicName::groups(), PARTITIONS, unlimited, deadline).await?;

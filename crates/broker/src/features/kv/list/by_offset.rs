@@ -1,7 +1,6 @@
 //! Lists a partition in the order of revisions: reads its log, and keeps the records that are the last of their key.
 //!
-//! A key that is put during the list is listed again. Below feature level 5 every list has this order, because older
-//! nodes know only page tokens that name an offset.
+//! A key that is put during the list is listed again.
 
 use futures::future::try_join_all;
 use prost::Message as _;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use quorate_model::controls::{Push, PushFormat};
-use quorate_model::limits::TIME_MS_MAX;
+use quorate_model::period::rfc3339_millis;
 use quorate_model::{SubscriptionInfo, pubsub_names};
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
@@ -149,8 +149,7 @@ impl Outgoing<'_> {
     }
 
     fn publish_time(&self) -> String {
-        let time = UNIX_EPOCH + Duration::from_millis(self.delivery.record.timestamp_ms.min(TIME_MS_MAX));
-        humantime::format_rfc3339_millis(time).to_string()
+        rfc3339_millis(UNIX_EPOCH + Duration::from_millis(self.delivery.record.timestamp_ms))
     }
 
     fn ordering_key(&self) -> Option<&str> {

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_filter::{FilterError, FilterFailure, Message, Template};
 use quorate_model::batch::kafka::partition_for_record;
-use quorate_model::level::{EXCLUSIONS_LEVEL, KAFKA_LIMITS_LEVEL};
 use quorate_model::{
     ClusterMap, DeliveryOptions, Destination, Offset, PartitionId, Reason, Record, Route, Strategy, TopicId, TopicName,
     TopicState,
@@ -189,12 +188,7 @@ impl Rule {
         record: &Record,
     ) -> Result<Partition, ApiError> {
         let count = topic.partition_count().max(1);
-        let key = &record.ordering_key;
-        let by_key = if map.writable_level() < KAFKA_LIMITS_LEVEL {
-            // Below this feature level, a leader may run an older release. All leaders must place keys in the same way,
-            // or a key would change its partition with each failover.
-            (!key.is_empty()).then(|| topic.id.partition_for_key(key, count))
-        } else if self.ordering_key.is_none() && map.keeps_source_partition(topic.id) {
+        let by_key = if self.ordering_key.is_none() && map.keeps_source_partition(topic.id) {
             None
         } else {
             partition_for_record(topic.id, record, count)
@@ -224,15 +218,7 @@ impl Rule {
             })
         };
         let chosen = match self.strategy {
-            Strategy::All => {
-                let has_copies = cluster.router.groups().level() >= EXCLUSIONS_LEVEL;
-                return all_that_accept(
-                    cluster,
-                    known,
-                    record,
-                    if has_copies { COPIES_BYTES_MAX } else { TRANSACTION_DATA_BYTES },
-                );
-            }
+            Strategy::All => return all_that_accept(cluster, known, record),
             Strategy::Key => by_key(&known, record, source),
             Strategy::First => usable()
                 .zip(&known)
@@ -257,12 +243,7 @@ impl Rule {
 
 /// Chooses all topics that accept the message. A topic that refuses it, for example as too large, doesn't block the
 /// other topics.
-fn all_that_accept(
-    cluster: &Cluster,
-    known: Vec<(Partition, u32)>,
-    record: &Record,
-    limit: usize,
-) -> Result<Chosen, Unroutable> {
+fn all_that_accept(cluster: &Cluster, known: Vec<(Partition, u32)>, record: &Record) -> Result<Chosen, Unroutable> {
     let mut chosen = Chosen::default();
     for (partition, _) in known {
         let topic = partition.id.topic;
@@ -272,8 +253,8 @@ fn all_that_accept(
         }
     }
     let bytes = chosen.to.len() * content_bytes(record);
-    if bytes > limit {
-        return Err(Unroutable::CopiesTooLarge { bytes, limit });
+    if bytes > COPIES_BYTES_MAX {
+        return Err(Unroutable::CopiesTooLarge { bytes, limit: COPIES_BYTES_MAX });
     }
     chosen.unless_empty()
 }

@@ -65,7 +65,6 @@ impl Session {
     ) -> Result<v1::Saga, ApiError> {
         let topic = topic_of(bus)?;
         check_reason(&asked.reason)?;
-        self.check_sagas_level().await?;
 
         let action = if asked.skipped { "sagas.skip" } else { "sagas.retry" };
         let step = self.current_saga(&topic, id, deadline).await?.state.next();

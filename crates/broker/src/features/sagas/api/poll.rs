@@ -64,11 +64,9 @@ impl Session {
             return Err(ApiError::invalid(Reason::InvalidArgument, "max_tokens", max_tokens, &expected));
         }
         let until = wait_until(*wait, deadline)?;
-        self.check_sagas_level().await?;
         let found = self.cluster.topic(&topic).await?;
         check_keyed(&found)?;
         let subscription = self.ensure_saga_subscription(&found, &name, step).await?;
-        // The workers of earlier SDK releases send no name.
         let consumer_name = &if consumer_name.is_empty() { self.consumer_name_from("") } else { consumer_name.clone() };
         let options =
             PullOptions { linger: LINGER, consumer_name, ..PullOptions::new((*max_tokens).max(1), until.remaining()) };

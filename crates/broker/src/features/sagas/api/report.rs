@@ -53,7 +53,6 @@ impl Session {
             Some(Outcome::Untouched(false)) | None => return Err(ApiError::missing("result, error or untouched")),
         };
 
-        self.check_sagas_level().await?;
         let ack_id = token.ack_id.to_string();
         let accepted = loop {
             let Some(stored) = self.find_saga(&topic, token.saga_id, deadline).await? else { break false };

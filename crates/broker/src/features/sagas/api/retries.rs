@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use quorate_model::level::JOBS_LEVEL;
 use quorate_model::meta::numbered::Setting;
 use quorate_model::partition::subscription::deliver::StepAttempt;
 use quorate_model::partition::subscription::limited_error;
@@ -43,9 +42,6 @@ impl Session {
         deadline: Deadline,
     ) -> bool {
         let map = self.cluster.map.current();
-        if map.writable_level() < JOBS_LEVEL {
-            return true;
-        }
         let is_last = Retries::of(&map, stored, self.now_ms()).is_last_of_several(&stored.state);
         let attempt = if is_last { StepAttempt::Last } else { StepAttempt::Other };
         let judge = AckAction::JudgeStep { attempt, error: limited_error(error.to_owned()) };
@@ -59,9 +55,6 @@ impl Session {
 pub(super) struct Retries<'a> {
     /// The policy of the step's subscription, if an update has set one. It replaces the default pauses.
     policy: Option<&'a RetryPolicy>,
-    /// Whether an action may get a further attempt. Below feature level 5 it may not, because older nodes never run a
-    /// step more often than its attempts say.
-    allows_further_attempt: bool,
     /// When the previous attempt failed, in ms since 1970.
     failed_ms: Option<u64>,
     now_ms: u64,
@@ -73,7 +66,6 @@ impl<'a> Retries<'a> {
         let subscription = name.and_then(|name| map.subscription(name.as_str()));
         Self {
             policy: subscription.filter(|it| map.setting(it.id, Setting::RetriesSteps).is_some()).map(|it| &it.retry),
-            allows_further_attempt: map.writable_level() >= JOBS_LEVEL,
             failed_ms: stored.failed_ms,
             now_ms,
         }
@@ -94,8 +86,7 @@ impl<'a> Retries<'a> {
 
     /// The time of the previous failure, if a new state must carry it because a further attempt may follow.
     pub(super) fn failed_ms_after(&self, next: &Transition) -> Option<u64> {
-        let is_needed =
-            self.allows_further_attempt && next.state.deadline_ms.is_some() && is_at_last_attempt(&next.state);
+        let is_needed = next.state.deadline_ms.is_some() && is_at_last_attempt(&next.state);
         let failed_ms = if next.pause.is_some() { Some(self.now_ms) } else { self.failed_ms };
         failed_ms.filter(|_| is_needed && next.state.failed_attempts > 0)
     }
@@ -113,13 +104,13 @@ impl<'a> Retries<'a> {
         let deadline_ms = state.deadline_ms.filter(|deadline_ms| *deadline_ms > self.now_ms)?;
         let attempts = state.step().filter(|_| state.status == SagaStatus::Running)?.attempts;
         let uses_up_attempts = attempts > 1 && state.failed_attempts == attempts - 1;
-        if !uses_up_attempts || self.policy.is_some() || !self.allows_further_attempt {
+        if !uses_up_attempts || self.policy.is_some() {
             return None;
         }
 
         // The long pause counts from the previous failure, so that the current attempt doesn't delay the further one.
         let short_pause_ms = millis(doubling_pause(state.failed_attempts));
-        // A node of an older release doesn't store the time of the previous failure. It is then estimated.
+        // A stored state may lack the time of the previous failure. It is then estimated.
         let previous_failure_ms = self.failed_ms.unwrap_or(self.now_ms.saturating_sub(short_pause_ms));
         let half_left_ms = deadline_ms.saturating_sub(previous_failure_ms) / 2;
         let long_pause_ms = millis(rest_of_outage(state.failed_attempts)).min(half_left_ms);
@@ -150,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    const DEFAULT: Retries = Retries { policy: None, allows_further_attempt: true, failed_ms: None, now_ms: 0 };
+    const DEFAULT: Retries = Retries { policy: None, failed_ms: None, now_ms: 0 };
 
     fn saga(attempts: u32, deadline_ms: Option<u64>) -> SagaState {
         SagaState { steps: vec![step("pay").attempts(attempts)], deadline_ms, ..SagaState::default() }
@@ -209,12 +200,9 @@ mod tests {
     }
 
     #[test]
-    fn no_further_attempt_follows_a_permanent_error_or_is_made_below_level_5() {
+    fn no_further_attempt_follows_a_permanent_error() {
         let at_last_attempt = SagaState { failed_attempts: 2, ..saga(3, Some(60_000)) };
         let next = DEFAULT.transition(at_last_attempt, SagaEvent::FailedPermanently("declined".to_owned())).unwrap();
         assert_eq!(next.state.status, SagaStatus::Compensated);
-
-        let below_level_5 = Retries { allows_further_attempt: false, ..DEFAULT };
-        assert_eq!(starts_with(below_level_5, saga(3, Some(60_000)), 0), [0, 100, 300]);
     }
 }

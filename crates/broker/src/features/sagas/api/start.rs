@@ -53,7 +53,6 @@ impl Session {
         let trace = trace([traceparent, tracestate])?;
         let subscriptions = subscriptions(&bus, &state)?;
 
-        self.check_sagas_level().await?;
         let topic = self.ensure_bus_topic(&topic, true).await?;
         check_keyed(&topic)?;
         for (subscription, next) in &subscriptions {

@@ -33,7 +33,6 @@ impl Session {
     ) -> Result<v1::TakeSagaStepResponse, ApiError> {
         let topic = topic_of(&request.bus)?;
         let token = Token::of_request(&request.bus, &request.token)?;
-        self.check_sagas_level().await?;
         let (attempt, action) = self.claim_step(&topic, &token, deadline).await?;
         self.settle_token(&request.bus, &token, &action, deadline).await;
         Ok(v1::TakeSagaStepResponse { attempt })

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use quorate_model::level::HINTS_LEVEL;
 use quorate_model::meta::hints::{HintCommand, StepSet};
 use quorate_model::saga::NEXT;
 use quorate_model::{MetaCommand, Offset};
@@ -43,7 +42,7 @@ pub(super) async fn record(cluster: &Cluster, partition: &Partition) {
         let is_single = map.topic_by_id(topic).is_some_and(|it| it.partition_count() == 1);
         // After a restore of older data, the log ends before the recorded offset. The record is then replaced at once.
         let is_outdated = end.checked_since(recorded).is_none_or(|new| is_due && new >= STATES_MIN);
-        if map.writable_level() < HINTS_LEVEL || !is_single || !is_outdated {
+        if !is_single || !is_outdated {
             continue;
         }
         drop((map, group));

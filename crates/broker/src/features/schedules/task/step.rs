@@ -6,7 +6,6 @@ use std::sync::Arc;
 use futures::TryStreamExt;
 use quorate_consensus::RaftGroup;
 use quorate_model::access::AccessMode;
-use quorate_model::level::SCHEDULE_DETAILS_LEVEL;
 use quorate_model::meta::schedules::Schedule;
 use quorate_model::partition::Payload;
 use quorate_model::partition::schedules::{DetailsBySchedule, ProgressChange, ScheduleStep};
@@ -207,7 +206,7 @@ impl Step<'_> {
         let appended = published.last().map(|planned_ms| (*planned_ms, position));
         self.missed += progress.missed - pending.progress.missed;
         self.changes.push(ProgressChange { name: name.clone(), progress: Some(progress), appended });
-        if details != pending.details && self.map.writable_level() >= SCHEDULE_DETAILS_LEVEL {
+        if details != pending.details {
             self.details.insert(name.clone(), details);
         }
         Ok(wake_ms)

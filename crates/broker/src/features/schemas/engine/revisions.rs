@@ -1,7 +1,6 @@
 //! Adds revisions to a schema, and compares them with the earlier ones.
 
 use quorate_model::Reason;
-use quorate_model::level::{SCHEMA_FILES_LEVEL, SCHEMA_NAMES_LEVEL};
 use quorate_proto::catalog::{Revision, Schema};
 
 use super::{Compatibility, Validation, Validator, check_new, compile};
@@ -43,8 +42,7 @@ fn push(schema: &mut Schema, revision: Revision, now_ms: u64) -> String {
 }
 
 impl Validation {
-    /// Checks a revision that is about to be stored, and compares it with the revisions of `schema`. Returns it with
-    /// the feature level that nodes need to compile it.
+    /// Checks a revision that is about to be stored, and compares it with the revisions of `schema`.
     ///
     /// # Errors
     /// `INVALID_ARGUMENT` or `SCHEMA_INCOMPATIBLE`.
@@ -52,18 +50,10 @@ impl Validation {
         self.run(move || {
             let validator = check_new(compile(schema.r#type(), &new)?)?;
             compare(&schema, &validator, schema.revisions.iter().any(|it| is_same(it, &new)))?;
-            Ok(Revision { level: needed_level(&validator), ..new })
+            Ok(new)
         })
         .await
     }
-}
-
-/// The feature level from which nodes can compile a definition. It is 0 if every node that has schemas can.
-fn needed_level(validator: &Validator) -> u32 {
-    if validator.needs_level_6() {
-        return SCHEMA_NAMES_LEVEL;
-    }
-    validator.beyond_basic_rules().map_or(0, |_| SCHEMA_FILES_LEVEL)
 }
 
 /// Checks that a new revision is compatible with the stored revisions. A stored revision is exempt if the newest one is
@@ -126,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_encoding_of_a_schema_with_the_fields_of_feature_level_5_is_stable() {
+    fn the_stored_encoding_of_a_schema_is_stable() {
         let id = "r".to_owned();
         let definition = "d".to_owned();
         let message_name = "M".to_owned();

@@ -12,7 +12,6 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use quorate_filter::Filter;
 use quorate_model::access::Permission;
-use quorate_model::level::CONTROLS_LEVEL;
 use quorate_model::limits::REDRIVE_MESSAGES_MAX;
 use quorate_model::partition::subscription::{Lane, LanePosition, Position};
 use quorate_model::{Executed, MessageId, Offset, Reason, Record, SubscriptionInfo, SubscriptionName, TopicState};
@@ -91,9 +90,6 @@ impl Session {
         let cursor = Cursor::parse(&page_token)?;
 
         let map = self.cluster.known_map(deadline).await?;
-        if map.writable_level() < CONTROLS_LEVEL {
-            return Err(ApiError::not_yet_supported(CONTROLS_LEVEL, &map));
-        }
         let missing = || ApiError::subscription_not_found(&name);
         let subscription = map.subscription(name.as_str()).cloned().ok_or_else(missing)?;
         let topic = map.topic_by_id(subscription.topic).cloned().ok_or_else(missing)?;
@@ -124,7 +120,7 @@ impl Session {
         } else {
             call.one(letters, &message_id).await?
         };
-        let next_page_token = next.map(|cursor| cursor.token(map.writable_level())).unwrap_or_default();
+        let next_page_token = next.map(|cursor| cursor.token()).unwrap_or_default();
         Ok(v1::RedriveDeadLettersResponse { next_page_token, ..call.response })
     }
 }

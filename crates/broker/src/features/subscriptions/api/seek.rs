@@ -52,7 +52,7 @@ impl Session {
             return Err(ApiError::invalid(Reason::InvalidArgument, "snapshot", &"<bytes>", expected));
         } else {
             let map = self.cluster.map.current();
-            restores(all, map.subscriptions_of(info.topic).len(), info.id, request, &snapshot, map.writable_level())?
+            restores(all, map.subscriptions_of(info.topic).len(), info.id, request, &snapshot)?
         };
 
         self.audit("subscriptions.seek", name.as_str(), described(&commands), deadline).await?;

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use quorate_model::level::SNAPSHOT_SKIPS_LEVEL;
 use quorate_model::limits::SNAPSHOT_BYTES_MAX;
 use quorate_model::partition::subscription::deliver::DispatchLimits;
 use quorate_model::partition::subscription::{Snapshot, SubscriptionSnapshot};
@@ -81,15 +80,13 @@ impl Session {
 }
 
 /// Builds the command for each partition that restores a snapshot. Partitions added since the snapshot are unchanged.
-/// The snapshot must fit the subscription's share of the limit on settled ranges. `level` is the cluster's feature
-/// level.
+/// The snapshot must fit the subscription's share of the limit on settled ranges.
 pub(super) fn restores(
     all: Vec<Partition>,
     subscriptions: usize,
     subscription: SubscriptionId,
     request: u64,
     snapshot: &Bytes,
-    level: u32,
 ) -> Result<Vec<(Partition, PartitionCommand)>, ApiError> {
     let invalid = |value: &dyn std::fmt::Display| {
         let expected = "what SnapshotSubscription answered for a subscription of this topic, unchanged";
@@ -108,11 +105,7 @@ pub(super) fn restores(
             .with("value", &value)
             .with("limit", &limit));
     }
-    if level < SNAPSHOT_SKIPS_LEVEL {
-        known.forget_skips();
-    } else {
-        known.keep_unreleased();
-    }
+    known.keep_unreleased();
 
     let restore = |partition: Partition| {
         let snapshot = known.partitions.remove(&partition.id.index)?;
@@ -158,8 +151,7 @@ mod tests {
             Partition { count: 1, id, group: GroupId::new(1), replicas: Vec::new(), topic, max_message_bytes: 1 };
         let back = |intervals| {
             let snapshot = scattered(id, intervals);
-            restores(vec![partition.clone()], 1_000, SubscriptionId::new(7), 1, &snapshot, SNAPSHOT_SKIPS_LEVEL)
-                .map(|moves| moves.len())
+            restores(vec![partition.clone()], 1_000, SubscriptionId::new(7), 1, &snapshot).map(|moves| moves.len())
         };
         assert_eq!(back(60).expect("it is the limit"), 1);
         let refused = back(61).expect_err("it is beyond the limit");

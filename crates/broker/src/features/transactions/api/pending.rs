@@ -20,7 +20,7 @@ use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
 use crate::routing::peers::Traffic;
 
-pub(crate) async fn list(
+pub(super) async fn list(
     cluster: &Cluster,
     request: v1::ListTransactionsRequest,
     deadline: Deadline,
@@ -127,7 +127,7 @@ fn keep_oldest(all: &mut Vec<v1::PendingTransaction>) -> u64 {
     all.drain(all.len().min(PENDING_LISTED)..).count() as u64
 }
 
-pub(crate) fn age(pending: &v1::PendingTransaction) -> Duration {
+fn age(pending: &v1::PendingTransaction) -> Duration {
     pending.age.and_then(|age| age.try_into().ok()).unwrap_or_default()
 }
 

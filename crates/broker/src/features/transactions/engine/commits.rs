@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::RaftGroup;
-use quorate_model::level::TRANSACTIONS_LEVEL;
 use quorate_model::partition::Payload;
 use quorate_model::partition::commit::{Decision, MessageLocation, Request};
 use quorate_model::{Executed, Offset, PartitionId, TopicName};
@@ -21,7 +20,7 @@ use crate::platform::error::ApiError;
 use crate::platform::metrics::spans::Spans;
 use crate::platform::partition::Partition;
 use crate::routing::cluster::Leader;
-use crate::routing::router::{RouteError, Routing};
+use crate::routing::router::Routing;
 
 pub(crate) use self::committer::Commits;
 
@@ -37,15 +36,6 @@ impl Transactions {
         routing: Routing,
         deadline: Deadline,
     ) -> Result<CommitResponse, ApiError> {
-        // Refuse the request here. A leader of an older release would answer that it doesn't know the call, and the
-        // client would take that for an unknown outcome.
-        if self.cluster.map.current().writable_level() < TRANSACTIONS_LEVEL {
-            return Err(self.cluster.route_error(
-                RouteError::NotYetSupported { level: TRANSACTIONS_LEVEL },
-                primary,
-                routing,
-            ));
-        }
         self.cluster.check_open(primary.id.topic).await?;
 
         let request = Arc::new(request);

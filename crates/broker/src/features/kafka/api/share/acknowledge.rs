@@ -21,8 +21,7 @@ const COMMIT_WAIT: Duration = Duration::from_secs(5);
 /// The last error of a record that its member has released.
 pub(super) const RELEASED: &str = "released";
 
-/// The last error of a record that its member has rejected. The text must not change: if a node of 0.4.0 takes over the
-/// partition, it recognises rejected records by this text, and doesn't deliver them again.
+/// The last error of a record that its member has rejected.
 const REJECTED: &str = "rejected";
 
 /// The type of a member's acknowledgement of a record.

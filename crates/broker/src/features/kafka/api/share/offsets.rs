@@ -49,10 +49,10 @@ impl Session {
             for subscription in self.share_subscriptions(group).into_iter().filter(|it| is_wanted(it.topic)) {
                 self.require_on(Permission::SubscriptionsGet, subscription.name.as_str()).await?;
                 let position = |status: v1::SubscriptionPartitionStatus| {
-                    // A leader of 0.4.0 doesn't report the lowest unsettled offset, so the subscription's position
-                    // stands in for it.
-                    let lowest_owed = status.lowest_owed_offset.filter(|_| !is_planted(Bug::ShareStartIsPosition));
-                    let start = lowest_owed.or(status.position_offset).unwrap_or(status.end_offset);
+                    let start = match is_planted(Bug::ShareStartIsPosition) {
+                        true => status.position_offset(),
+                        false => status.lowest_owed_offset(),
+                    };
                     (!status.unavailable).then_some(SharePosition { start, lag: status.backlog_messages })
                 };
                 let status = self.subscription_status(&subscription, self.deadline).await?;
@@ -190,7 +190,7 @@ impl Session {
             true => format!("subscription {}", subscription.name),
             false => "a subscription of the group".to_owned(),
         };
-        if partitions.iter().any(has_native_consumers) {
+        if partitions.iter().any(|status| status.has_native_consumers) {
             return Err(ShareError::InUse(shown));
         }
 
@@ -212,10 +212,4 @@ impl Session {
         }
         if members.has_members(group) { Err(ShareError::NotEmpty) } else { Ok(()) }
     }
-}
-
-/// Whether a partition has consumers that are no members of a share group. A leader of 0.4.0 can't tell those from
-/// members, so all its consumers count. Its status is recognised by the missing `lowest_owed_offset`.
-fn has_native_consumers(status: &v1::SubscriptionPartitionStatus) -> bool {
-    status.has_native_consumers || (status.lowest_owed_offset.is_none() && !status.consumers.is_empty())
 }

@@ -131,7 +131,7 @@ impl Session {
 
     /// Admits a request for a group. No quota refuses it, because it may carry acknowledgements.
     async fn session_key(&self, group: &str, member: &str) -> Result<SessionKey, ApiError> {
-        self.check_share_group(group)?;
+        super::check_group_id(group)?;
         let admission = Admission { exempt: true, while_draining: true, ..Admission::default() };
         self.enter(admission, &|needs| needs.on(Permission::SubscriptionsConsume, group)).await?;
         check_length("length of the member id", member, CONSUMER_NAME_BYTES_MAX)?;

@@ -12,7 +12,6 @@ use quorate_consensus::Repeats;
 use quorate_model::access::Permission;
 use quorate_model::coordinator::transactions::{IDS_MAX, Refusal};
 use quorate_model::coordinator::{Coordinator, GroupRejected, PARTITIONS, STATE_BYTES_MAX};
-use quorate_model::level::KAFKA_LIMITS_LEVEL;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -79,7 +78,7 @@ impl LedCoordinator {
     /// This coordinator's part of `kafka.max_transactional_ids`; `None`: the default applies.
     pub(crate) fn configured_ids_max(&self) -> Option<u32> {
         let ids_max = self.cluster.config.kafka_limits.transactional_ids.div_ceil(PARTITIONS);
-        (ids_max as usize != IDS_MAX && self.cluster.router.groups().level() >= KAFKA_LIMITS_LEVEL).then_some(ids_max)
+        (ids_max as usize != IDS_MAX).then_some(ids_max)
     }
 
     /// Refuses a new transactional id that would take the caller beyond its limit. Ids that have been idle for so long

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_model::level::ENDS_LEVEL;
 use quorate_model::partition::Acknowledged;
 use quorate_model::partition::commit::Request;
 use quorate_model::partition::rewrite::CleanupStep;
@@ -106,10 +105,6 @@ impl<'a> Marks<'a> {
         deadline: Deadline,
     ) -> Result<(), ApiError> {
         let map = self.session.cluster.map.current();
-        if map.writable_level() < ENDS_LEVEL {
-            return Ok(());
-        }
-
         let step = EndsStep::NoteFilter { subscription: subscription.id, filter: map.filter_version(subscription) };
         let command = PartitionCommand::Cleanup(CleanupStep::Ends(step));
         self.session.execute_in(partition, &command, deadline).await.map(drop)

@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use quorate_model::Offset;
-use quorate_model::level::REDRIVE_ENDS_LEVEL;
 use quorate_model::limits::PARTITIONS_MAX;
 
 use crate::log::convert::paging::invalid_token;
@@ -44,15 +43,13 @@ impl Cursor {
         Some(Self { partition: partition.parse().ok()?, offsets, ends })
     }
 
-    /// The token for a cluster of this feature level. The next call may reach any node, so the token has the ends only
-    /// if all nodes can read them.
-    pub(super) fn token(&self, level: u32) -> String {
+    pub(super) fn token(&self) -> String {
         let partition = self.partition;
         let place = match &self.offsets {
             Some(offsets) => format!("{PREFIX}{partition}:{}:{}", offsets.start, offsets.end),
             None => format!("{PREFIX}{partition}"),
         };
-        if self.ends.is_empty() || level < REDRIVE_ENDS_LEVEL {
+        if self.ends.is_empty() {
             return place;
         }
 
@@ -72,7 +69,7 @@ fn parse_ends(text: &str) -> Option<Vec<Offset>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Cursor, Offset, PARTITIONS_MAX, REDRIVE_ENDS_LEVEL};
+    use super::{Cursor, Offset, PARTITIONS_MAX};
 
     fn cursor_with_ends(ends: &[u64]) -> Cursor {
         let ends = ends.iter().copied().map(Offset::new).collect();
@@ -84,14 +81,14 @@ mod tests {
         let begun = cursor_with_ends(&[3, 5, 0]);
         let not_begun = Cursor { offsets: None, ..cursor_with_ends(&[3, 5, 0]) };
         for (cursor, token) in [(begun, "redrive:1:2:5/3,5,0"), (not_begun, "redrive:1/3,5,0")] {
-            assert_eq!(cursor.token(REDRIVE_ENDS_LEVEL), token);
+            assert_eq!(cursor.token(), token);
             assert_eq!(Cursor::parse(token).ok(), Some(cursor));
         }
     }
 
     #[test]
-    fn a_token_keeps_its_earlier_form_until_all_nodes_are_upgraded() {
-        assert_eq!(cursor_with_ends(&[3, 5, 0]).token(REDRIVE_ENDS_LEVEL - 1), "redrive:1:2:5");
+    fn a_token_leaves_out_ends_that_are_not_known() {
+        assert_eq!(cursor_with_ends(&[]).token(), "redrive:1:2:5");
         assert_eq!(Cursor::parse("redrive:1:2:5").ok(), Some(cursor_with_ends(&[])));
         assert_eq!(Cursor::parse("redrive:1").ok(), Some(Cursor { partition: 1, ..Cursor::default() }));
     }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use futures::future::try_join;
 use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::{Env, Permit, RaftGroup};
-use quorate_model::level::OUTPUTS_LEVEL;
 use quorate_model::partition::commit::{Decision, GroupCommit, Lookup, MessageLocation, Plan, Request, Verdict};
 use quorate_model::partition::{Acknowledged, MergeBudget, TransactionRejected};
 use quorate_model::{Executed, GroupId, Offset, PartitionCommand, PartitionMachine, Reply, TopicId};
@@ -174,8 +173,7 @@ impl Committer {
         let ((seen, ids), versions) = found.map_err(|error| ApiError::from_read(error, &primary.label()))?;
         let deleted_topics = self.deleted_destinations(requests).await;
         let deduplication = self.transactions.cluster.map.current().deduplication(primary.id.topic);
-        let records_outputs = self.transactions.cluster.router.groups().level() >= OUTPUTS_LEVEL;
-        let known = Lookup { ids, versions, end: scope.offsets.end, deduplication, deleted_topics, records_outputs };
+        let known = Lookup { ids, versions, end: scope.offsets.end, deduplication, deleted_topics };
         let now_ms = self.transactions.cluster.env.wall_clock_ms();
         let plan = |machine: &PartitionMachine| {
             (machine.commits().count() == seen).then(|| Plan::new(machine, known, requests, now_ms))
