@@ -36,6 +36,7 @@ pub use crate::platform::failure::NodeFailure;
 
 pub use crate::access::tokens::JwtKeysError;
 pub use crate::control::membership::join::JoinError;
+pub use crate::control::membership::old_cluster::OldClusterError;
 pub use crate::net::tls::{CertificateError, reload_certificates};
 
 /// The runtimes on which a node's work runs. Clients and consensus are kept apart, so that a burst of requests can't
@@ -67,6 +68,9 @@ pub enum StartError {
     /// The data directory belongs to another node or cluster.
     #[error(transparent)]
     Identity(#[from] IdentityError),
+    /// The data directory is that of an older version, and can't be upgraded now.
+    #[error(transparent)]
+    OldCluster(#[from] OldClusterError),
     /// The cluster to join doesn't answer, or refuses the node.
     #[error(transparent)]
     Join(#[from] JoinError),
@@ -267,14 +271,19 @@ impl BrokerNode {
             serving.await
         };
         let served = self.client_tasks.track_future(setup::served(serving, self.alarm.clone(), setting));
-        // The listener closes its connections itself when the node stops.
-        self.background().until(CancellationToken::new()).spawn_once("client_listener", served);
+        self.spawn_listener("client_listener", served);
     }
 
-    /// Runs a front end's background tasks on the client runtime.
+    /// Runs a listener on the client runtime, at once. The listener closes its connections itself when the node stops.
+    pub fn spawn_listener(&self, name: &'static str, serving: impl Future<Output = ()> + Send + 'static) {
+        let tasks = self.broker.cluster.background.on(&self.runtimes.requests);
+        tasks.until(CancellationToken::new()).spawn_once(name, serving);
+    }
+
+    /// Runs a front end's background tasks on the client runtime, once the cluster can serve clients.
     #[must_use]
     pub fn background(&self) -> Background {
-        self.broker.cluster.background.on(&self.runtimes.requests)
+        self.broker.cluster.background.on(&self.runtimes.requests).behind(&self.broker.cluster.gate)
     }
 
     /// The node's id, configured or assigned when it joined.

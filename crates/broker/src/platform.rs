@@ -5,6 +5,7 @@ pub(crate) mod deadline;
 pub mod error;
 pub(crate) mod failure;
 pub(crate) mod forecasts;
+pub(crate) mod gate;
 pub(crate) mod last_backup;
 pub mod limits;
 pub mod memory;

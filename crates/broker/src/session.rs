@@ -89,15 +89,13 @@ pub struct Session {
     origin: CallOrigin,
     pub(crate) deadline: Deadline,
     pub(crate) routing: Routing,
-    /// Whether the request carries the cluster's id, as those of the SDKs do from 0.3.0 on.
-    pub(crate) names_cluster: bool,
     /// The permissions that were checked so far. `None` until the first operation is admitted.
     checked: Arc<Mutex<Option<Vec<Need>>>>,
 }
 
 /// A request that declares the permissions it needs, and how it counts against quotas.
 pub trait Governed: Message + Sync {
-    /// Whether the request is served while the node shuts down.
+    /// Whether the request is served while the node shuts down, and before its gate is open.
     const WHILE_DRAINING: bool = false;
     /// Whether the request opens a stream, which must end when the caller loses a permission.
     const LASTS: bool = false;
@@ -143,12 +141,7 @@ impl Session {
         let origin = CallOrigin { address: caller.address, name, http };
         let broker = Arc::clone(broker);
         let checked = Arc::default();
-        Self { broker, cluster, caller, connection, origin, deadline, routing, names_cluster: false, checked }
-    }
-
-    /// Records whether the request carries the cluster's id.
-    pub(crate) fn naming_cluster(self, names_cluster: bool) -> Self {
-        Self { names_cluster, ..self }
+        Self { broker, cluster, caller, connection, origin, deadline, routing, checked }
     }
 
     /// Makes the session forward to leaders, even if its client has asked for direct routing.
@@ -239,6 +232,7 @@ impl Session {
         let is_first = self.checked().is_none();
         if is_first && !admission.while_draining {
             self.cluster.accepting()?;
+            self.cluster.pass_gate(self.deadline).await?;
         }
         access.await_first_refresh().await;
         let map = self.cluster.map.current();

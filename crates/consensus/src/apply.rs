@@ -18,7 +18,7 @@ use futures::{FutureExt as _, Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::MutexGuard;
-use quorate_model::level::command_level;
+use quorate_model::level::{OLDEST_LEVEL, command_level};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
     Applied, Change, IndexBlock, Machine, MachineKind, Offset, PartitionCommand, PartitionMachine, Reply,
@@ -430,7 +430,7 @@ impl RaftStateMachine<Types> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Bytes) -> io::Result<()> {
         self.restore(meta, &data)?;
-        self.log.admit_level(self.machine().level());
+        self.log.admit_level(OLDEST_LEVEL);
         let end = self.machine().as_partition().map_or(Offset::ZERO, |partition| partition.next_offset());
         self.floor = Floor { index: index_of(meta).unwrap_or(0), offset: end };
         // Checkpoint and purge are one atomic write: a checkpoint ahead of its log would look like a log that lost its

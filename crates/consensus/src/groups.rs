@@ -244,11 +244,6 @@ impl RaftGroups {
         self.inner.peers.reachable_since(node)
     }
 
-    /// Returns once a peer of a lower feature level has connected, at any time since the start.
-    pub async fn older_peer_connected(&self) {
-        self.inner.peers.older_peer_connected().await;
-    }
-
     /// The gRPC service to serve on the peer listener.
     #[must_use]
     pub fn raft_service(&self) -> RaftService {

@@ -5,10 +5,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_model::level::OLDEST_LEVEL;
 use quorate_model::{ClusterId, Command, FEATURE_LEVEL, MetaCommand, NodeId, Reply};
 
 use crate::ProposeError;
 use crate::cluster_tests::{Cluster, GROUP, TEST_TIMEOUT, append, replica_of};
+use crate::network::Identity;
 
 /// A command of a newer version.
 const UNKNOWN: Bytes = Bytes::from_static(&[127, 1, 2, 3]);
@@ -48,6 +50,17 @@ async fn a_replica_stops_applying_at_an_unknown_command() {
     assert!(text.contains("command of a newer version (kind 127)"), "{text}");
     drop(failed);
     assert!(cluster.group(leader).propose(append("later")).await.is_err(), "nothing is applied behind it");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_below_the_oldest_level_is_refused_before_the_cluster_has_that_level() {
+    let cluster = Cluster::start_metadata().await;
+    let peers = |node| cluster.nodes[&node].groups.peers();
+    let rejection = |feature_level| peers(1).rejection_reason(&Identity { feature_level, ..peers(2).me() });
+
+    assert!(peers(1).level() < OLDEST_LEVEL - 1);
+    assert_eq!(rejection(OLDEST_LEVEL), None);
+    assert!(rejection(OLDEST_LEVEL - 1).unwrap().contains("upgrade all nodes to 0.5.0 first"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -31,7 +31,6 @@ mod wire;
 
 use std::time::Duration;
 
-use quorate_model::level::FIRST_LEVEL;
 use quorate_proto::internal::{Envelope, Hello, Refusal, StorePosition, envelope};
 
 /// Largest message that either side accepts. Fits the largest record batch or snapshot, with its envelope.
@@ -47,9 +46,6 @@ pub(crate) const SESSION_BYTES: u32 = 4 << 20;
 pub(crate) const LINK_BYTES: usize = 32 << 20;
 /// Timeout for the peer's `Hello` on a new stream.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The refusal of a request that the receiver's version doesn't know. Released versions send this text.
-pub(crate) const UNKNOWN_REQUEST: &str = "empty envelope";
 
 /// How the refusal begins if the node holds another replica of the group. Released versions send this text.
 pub(crate) const OTHER_REPLICA: &str = "this node holds replica";
@@ -107,7 +103,7 @@ impl Identity {
 impl From<Hello> for Identity {
     fn from(hello: Hello) -> Self {
         let Hello { cluster, node_id, store_id, cluster_id, feature_level, .. } = hello;
-        Self { cluster, node: node_id, store_id, cluster_id, feature_level: feature_level.max(FIRST_LEVEL) }
+        Self { cluster, node: node_id, store_id, cluster_id, feature_level }
     }
 }
 

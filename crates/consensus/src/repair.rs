@@ -14,8 +14,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::codec;
 use crate::groups::{GroupSpec, Inner, RaftGroups};
+use crate::network::Class;
 use crate::network::link::LinkError;
-use crate::network::{Class, UNKNOWN_REQUEST};
 
 /// Timeout for a peer's answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ const VERIFIED_FOR_MIN: Duration = Duration::from_secs(600);
 /// The result of reading all data of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The replica can read all its data. Also the answer for an older version, which can't verify.
+    /// The replica can read all its data.
     Intact,
     /// The replica is still reading.
     InProgress,
@@ -144,7 +144,6 @@ impl RaftGroups {
         match timeout(CALL_TIMEOUT, link.call(group.get(), replica.id.get(), request)).await {
             Ok(Ok(Body::VerifyReplicaReply(reply))) if reply.is_intact => Verdict::Intact,
             Ok(Ok(Body::VerifyReplicaReply(reply))) if reply.is_in_progress => Verdict::InProgress,
-            Ok(Err(LinkError::Refused { reason, .. })) if reason == UNKNOWN_REQUEST => Verdict::Intact,
             Ok(Ok(_) | Err(LinkError::Refused { .. })) => Verdict::Damaged,
             Ok(Err(_)) | Err(_) => Verdict::Unreachable,
         }

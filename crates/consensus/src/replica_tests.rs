@@ -334,7 +334,7 @@ async fn a_stopping_leader_gives_up_its_transfer_once_all_other_voters_are_stopp
     assert_eq!(transfer.await, Err(crate::TransferError::Unreachable));
 }
 
-/// A node of an older version doesn't announce its shutdown, and closes its groups while it still answers heartbeats.
+/// A node whose announcement of its shutdown was lost closes its groups while it still answers heartbeats.
 #[tokio::test]
 async fn leadership_moves_to_another_voter_if_the_transfer_target_is_shutting_down() {
     let cluster = Cluster::start().await;

@@ -98,14 +98,6 @@ impl Objects {
         Self { place: Arc::new(place), caller: Caller::Command, directory: None, ignores_versions: false.into() }
     }
 
-    /// Says whether nodes of a version before 0.4.0 may use the location too. While `has_older_users` is true, an empty
-    /// location stores its objects where those versions look for them.
-    pub fn share_with_older(&self, has_older_users: Box<dyn Fn() -> bool + Send + Sync>) {
-        if let Place::Either(choice) = &*self.place {
-            choice.has_older_users.get_or_init(|| has_older_users);
-        }
-    }
-
     /// The directory; `None` for a bucket.
     pub fn directory(&self) -> Option<&std::path::Path> {
         self.directory.as_deref()

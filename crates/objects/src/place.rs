@@ -49,8 +49,6 @@ pub(crate) struct Choice {
     /// For messages: the location's name, and a description of how its earlier place differs from the corrected one.
     names: (String, String),
     has_same_bucket: bool,
-    /// Whether nodes of an earlier version may use the location too.
-    pub(crate) has_older_users: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
 /// Why a request has chosen no place.
@@ -85,7 +83,6 @@ impl Place {
             caller,
             names: (format!("{name}/{prefix}"), given.difference(&corrected)),
             has_same_bucket: given.has_same_bucket(&corrected),
-            has_older_users: OnceLock::new(),
         })))
     }
 
@@ -117,12 +114,8 @@ impl Choice {
             true => has_own_objects(Arc::clone(&self.corrected.without_retries)).await,
             false => self.corrected.send(has_own_objects).await,
         };
-        let is_shared = self.has_same_bucket && self.has_older_users.get().is_some_and(|has_older| has_older());
         match (earlier, corrected) {
             (Content::Objects, corrected) => self.keep_earlier(writes, corrected.unwrap_or(false)).await,
-            (Content::Nothing, Ok(false)) if is_shared && writes => self.keep_earlier(writes, false).await,
-            // An older node may yet write to the earlier place, so a read doesn't make the choice final.
-            (Content::Nothing, Ok(false)) if is_shared => Err(Undecided::Uses(Arc::clone(&self.corrected))),
             (_, Ok(_)) => Ok(Arc::clone(&self.corrected)),
             (_, Err(error)) if is_in_doubt => Err(self.unreachable_bucket(&error).into()),
             // Wrong credentials make both places refuse, which must not decide for either of them.

@@ -86,10 +86,6 @@ impl ObjectBlobStore {
 }
 
 impl BlobStore for ObjectBlobStore {
-    fn share_with_older(&self, has_older_nodes: Box<dyn Fn() -> bool + Send + Sync>) {
-        self.0.share_with_older(has_older_nodes);
-    }
-
     fn put<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, io::Result<()>> {
         self.transfer(self.0.put(name, content)).boxed()
     }

@@ -84,11 +84,11 @@ impl Node {
             listeners::serve_clients(broker, clients, config.limits, config.kafka, guard(config), context),
         );
 
-        let tasks = node.background();
         if let Some(serving) = probes.filter(|serving| !serving.is_terminated()) {
-            // The listener closes its connections itself when the node stops.
-            tasks.until(CancellationToken::new()).spawn_once("metrics_listener", serving);
+            node.spawn_listener("metrics_listener", serving);
         }
+
+        let tasks = node.background();
         tasks.spawn("blob_cleanup", node.system_session(), Session::clean_up_blobs);
         node.system_session().start_blob_store_check(&tasks);
 

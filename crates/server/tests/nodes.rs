@@ -188,12 +188,18 @@ impl Cluster {
         Self { env, directory, voters: voters.join(","), static_nodes: count, places, nodes: BTreeMap::new() }
     }
 
-    /// Joins a node with an empty directory. The cluster assigns it the next id.
-    pub async fn join(&mut self) -> Place {
+    /// Reserves the addresses of a node that will join.
+    pub fn add_place(&mut self) -> Place {
         let id = self.places.iter().map(|place| place.id).max().unwrap() + 1;
         let place = Place { id, client: self.env.reserve(), peer: self.env.reserve() };
         self.places.push(place.clone());
-        self.start_node(id).await;
+        place
+    }
+
+    /// Joins a node with an empty directory. The cluster assigns it the next id.
+    pub async fn join(&mut self) -> Place {
+        let place = self.add_place();
+        self.start_node(place.id).await;
         ready(&place.client).await;
         place
     }

@@ -8,6 +8,7 @@ pub mod identity;
 pub(crate) mod invitation;
 pub(crate) mod join;
 pub(crate) mod kafka_address;
+pub(crate) mod old_cluster;
 pub(crate) mod older_copy;
 pub mod readiness;
 pub(crate) mod registration;

@@ -8,7 +8,6 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use quorate_consensus::{AdmissionLimits, ClusterTime, Env, GroupSpec, GroupsConfig, Listener, RaftGroup, RaftGroups};
-use quorate_model::level::LOCATIONS_LEVEL;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{ClusterMap, GroupId, MachineKind, NodeInfo, Reason, ReplicaId};
 use quorate_storage::{NodeIdentity, Storage, StoreHistory, TailCacheLimits};
@@ -21,13 +20,14 @@ use super::{BrokerNode, ClientListeners, Runtimes, Sockets, StartError};
 use crate::control::membership::closing::AdminKey;
 use crate::control::membership::identity::{self, IdentityError};
 use crate::control::membership::readiness::Readiness;
-use crate::control::membership::{bootstrap, join, kafka_address, older_copy, skipped_ids, upgrade};
+use crate::control::membership::{bootstrap, join, kafka_address, old_cluster, older_copy, skipped_ids, upgrade};
 use crate::control::placement::reconcile::{self, Reconciler};
 use crate::features::blobs::engine::Blobs;
 use crate::features::schemas::engine::Validators;
 use crate::features::tier::engine::{TierReader, TierStore};
 use crate::platform::background::Background;
 use crate::platform::failure::{FailureSignal, NodeFailure};
+use crate::platform::gate::Gate;
 use crate::platform::limits::MERGED_APPEND_BYTES;
 use crate::platform::metrics::Metrics;
 use crate::platform::settings::{Addresses, Settings};
@@ -56,7 +56,7 @@ pub(super) async fn start(
     let (env, Sockets { client, kafka, peer, addresses }) = security.secure(env, &storage, sockets).await?;
     let env: Arc<dyn Env> = Arc::new(ClusterTime::new(env));
 
-    older_copy::check(&storage, &config).await?;
+    check_directory(&env, &storage, &config).await?;
     let config = join::settle(&env, &storage, config, &addresses, &security.node_tls).await?;
     let Recovered { identity, map, admin_key, history } = recover(&storage, &config).await?;
     let settings = groups_config(&config, &identity);
@@ -70,7 +70,7 @@ pub(super) async fn start(
     let components = Components { startup_config, env, map, groups: groups.clone(), tier, metrics, background };
     let cluster = components.assemble(&config, &security);
     let broker = Arc::new(Broker::new(&cluster, storage.clone(), &config, runtimes.requests.clone()));
-    let readiness = Readiness::new(cluster.draining.clone());
+    let readiness = Readiness::new(cluster.gate.clone(), cluster.draining.clone());
     let tasks = cluster.background.on(&runtimes.consensus);
     let startup = Startup { config: &config, cluster: &cluster, groups: &groups, stopping, tasks: &tasks, alarm };
 
@@ -108,6 +108,15 @@ fn open_tier(
     let tier = TierStore::new(config.tier.clone()?, Arc::clone(metrics));
     storage.use_tier(Arc::new(TierReader::new(Arc::clone(&tier), runtimes.requests.clone())));
     Some(tier)
+}
+
+/// Checks that the node may use its data directory, before anything is written there.
+async fn check_directory(env: &Arc<dyn Env>, storage: &Storage, config: &Settings) -> Result<(), StartError> {
+    older_copy::check(storage, config).await?;
+    if let Some(identity) = storage.load_identity().await.map_err(IdentityError::Storage)? {
+        old_cluster::check(env, config, identity.node, recovered_map(storage).await?).await?;
+    }
+    Ok(())
 }
 
 /// The state that a node loads before it opens its Raft groups.
@@ -171,7 +180,7 @@ impl Components {
         let Self { startup_config, env, map, groups, tier, metrics, background } = self;
         let map = MapView::new(map, &initial_voters(&config.cluster.voters));
         let router = Router::new(config.node.id, groups.clone(), LeaderCache::new(), map.clone());
-        let cluster = Arc::new(Cluster {
+        Arc::new(Cluster {
             config: startup_config,
             node: config.node.id,
             peers: Peers::new(Arc::clone(&env), map.clone(), &config.cluster.voters),
@@ -193,15 +202,9 @@ impl Components {
             schemas: Validators::new(config.limits.in_flight_bytes),
             appends: Merger::new(MERGED_APPEND_BYTES),
             metadata_lacks_quorum: AtomicBool::new(false),
+            gate: Gate::default(),
             draining: CancellationToken::new(),
-        });
-
-        // Until the cluster's upgrade is finished, older nodes must be able to find the objects in these stores.
-        for store in config.blobs.iter().map(|it| &it.store).chain(config.tier.iter().map(|it| &it.store)) {
-            let maps = cluster.map.watch();
-            store.share_with_older(Box::new(move || maps.borrow().writable_level() < LOCATIONS_LEVEL));
-        }
-        cluster
+        })
     }
 }
 
@@ -366,7 +369,8 @@ impl Startup<'_> {
     fn publish_kafka_address(&self, addresses: &Addresses) -> Option<String> {
         let advertised = addresses.advertised_kafka(&self.config.node);
         let context = (Arc::clone(self.cluster), advertised.clone());
-        self.tasks.spawn("kafka_address", context, |(cluster, address)| kafka_address::publish(cluster, address));
+        let tasks = self.tasks.behind(&self.cluster.gate);
+        tasks.spawn("kafka_address", context, |(cluster, address)| kafka_address::publish(cluster, address));
         advertised
     }
 }

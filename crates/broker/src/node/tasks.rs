@@ -32,12 +32,17 @@ pub(super) fn start(
 ) {
     let cluster = &broker.cluster;
 
+    // These tasks bootstrap a new cluster and raise an old one, so they can't wait for the gate.
     let tasks = cluster.background.on(&runtimes.consensus);
     quorum::start(&tasks, cluster, readiness);
     tasks.spawn("remote_map", Arc::clone(cluster), map::follow_others);
     tasks.spawn("node_watches", (Arc::clone(cluster), alarm.clone()), |(cluster, alarm)| {
         follow_leaders::listen(cluster, alarm)
     });
+    let heal_after = Duration::from_millis(config.cluster.heal_after_ms);
+    Balancer { cluster: Arc::clone(cluster), heal_after }.start(&tasks);
+
+    let tasks = tasks.behind(&cluster.gate);
     let context = (Arc::clone(cluster), broker.storage.clone(), readiness.clone());
     tasks.spawn("replica_repair", context, |(cluster, storage, readiness)| {
         replica_repair::run(cluster, storage, readiness)
@@ -45,8 +50,6 @@ pub(super) fn start(
     replica_moves::start(&tasks, cluster, readiness);
     preferred_leaders::start(&tasks, cluster);
     slow_disk::start(&tasks, cluster, readiness);
-    let heal_after = Duration::from_millis(config.cluster.heal_after_ms);
-    Balancer { cluster: Arc::clone(cluster), heal_after }.start(&tasks);
     disk_space::start(&tasks, cluster, &broker.storage);
     tasks.spawn("scrubber", broker.scrubber.clone(), quorate_consensus::Scrubber::run);
     tasks.spawn("audit_log", Arc::clone(cluster), audit::run);
@@ -64,12 +67,12 @@ pub(super) fn start(
     outbox::resume(&tasks, &broker.transactions);
     resuming::start(&tasks, &broker.dispatch);
 
-    let tasks = cluster.background.on(&runtimes.cleanup);
+    let tasks = tasks.on(&runtimes.cleanup);
     cleanup::task::start(&tasks, &broker.dispatch, config.limits.rewrite_bytes_per_second);
     tier::task::start(&tasks, cluster);
 
     // These tasks evaluate expressions or read logs, which must not delay heartbeats.
-    let tasks = cluster.background.on(&runtimes.requests);
+    let tasks = tasks.on(&runtimes.requests);
     diagnostics::task::start(&tasks, broker);
     diagnostics::task::start_for_groups(&tasks, broker);
     sagas::task::start(&tasks, broker);

@@ -28,6 +28,7 @@ use tokio_util::task::TaskTracker;
 
 use super::error::ApiError;
 use super::failure::{FailureSignal, NodeFailure};
+use super::gate::Gate;
 use super::metrics::tasks::TaskMetrics;
 
 pub(crate) use self::failures::{Failures, RETRY_INTERVAL_MAX};
@@ -73,6 +74,8 @@ pub struct Background {
     failures: Arc<Failures>,
     /// The runtime on which tasks run; `None` stands for the runtime of the code that starts them.
     runtime: Option<Handle>,
+    /// If set, tasks begin only once this is open.
+    gate: Option<Gate>,
     stop: CancellationToken,
 }
 
@@ -118,7 +121,13 @@ impl Pauses {
 impl Background {
     /// Tasks run on the runtime that starts them, until `stop` is cancelled.
     pub(crate) fn new(metrics: TaskMetrics, alarm: FailureSignal, stop: CancellationToken) -> Self {
-        Self { tracker: TaskTracker::new(), alarm, failures: Arc::new(Failures::new(metrics)), runtime: None, stop }
+        let failures = Arc::new(Failures::new(metrics));
+        Self { tracker: TaskTracker::new(), alarm, failures, runtime: None, gate: None, stop }
+    }
+
+    /// A runner whose tasks begin once `gate` is open.
+    pub(crate) fn behind(&self, gate: &Gate) -> Self {
+        Self { gate: Some(gate.clone()), ..self.clone() }
     }
 
     /// A runner whose tasks run on `runtime`.
@@ -268,6 +277,10 @@ impl Background {
     fn start(&self, name: &'static str, work: BoxFuture<'static, ()>) -> JoinHandle<()> {
         self.failures.register(name);
         let task = Task { name, failures: Arc::clone(&self.failures) };
+        let work = match self.gate.clone() {
+            Some(gate) => async move { gate.opened().await }.then(|()| work).boxed(),
+            None => work,
+        };
         let work = TASK.scope(task, self.stop.clone().run_until_cancelled_owned(work)).map(drop);
         match &self.runtime {
             Some(runtime) => self.tracker.spawn_on(work, runtime),

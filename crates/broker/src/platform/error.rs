@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use quorate_consensus::{Overload, ProposeError, ReadError, TransferError};
+use quorate_model::level::OLDEST_LEVEL;
 use quorate_model::partition::TransactionRejected;
 use quorate_model::{
     AppendRejected, BatchError, ClusterMap, DeletionRejected, Executed, MetaRejected, NameError, NodeId, Offset,
@@ -267,21 +268,26 @@ impl ApiError {
         Self::new(Reason::NoLeader, format!("{what} has no leader at the moment; an election may be under way"))
     }
 
+    /// The cluster's data is that of an older version, and its feature level hasn't been raised yet.
+    pub(crate) fn not_raised(map: &ClusterMap) -> Self {
+        let text = format!(
+            "the cluster has feature level {}, and this node serves only from level {OLDEST_LEVEL} on. The level rises \
+             once this version runs on a majority of the nodes, and no running node holds the upgrade",
+            map.level
+        );
+        Self::new(Reason::NoLeader, text)
+    }
+
     /// The command needs a higher feature level than the cluster has. A node with `cluster.hold_upgrade` registers the
     /// lower level, so the message can't say which nodes run an older version and which only hold the upgrade.
     pub fn not_yet_supported(level: u32, map: &ClusterMap) -> Self {
         let older = map.nodes.iter().filter(|(_, info)| info.level < level);
         let older = older.map(|(node, _)| node.to_string()).collect::<Vec<_>>().join(",");
-        let text = if older.is_empty() {
-            "not all founding nodes have registered yet, and one of an older version wouldn't know this request"
-                .to_owned()
-        } else {
-            format!(
-                "the cluster is still being upgraded: the request needs feature level {level}, and nodes {older} hold \
-                 the upgrade or run an older version. Once all nodes run the new version, \
-                 `quorate cluster finish-upgrade` finishes a held upgrade"
-            )
-        };
+        let text = format!(
+            "the cluster is still being upgraded: the request needs feature level {level}, and nodes {older} hold the \
+             upgrade or run an older version. Once all nodes run the new version, `quorate cluster finish-upgrade` \
+             finishes a held upgrade"
+        );
         Self::new(Reason::NotYetSupported, text).with("older_node_ids", &older).with("level", &level)
     }
 

@@ -49,7 +49,6 @@ pub struct Metrics {
     pub open_connections: IntGauge,
     pub(crate) deleted_schemas: IntGauge,
     published: IntCounterVec,
-    pub(crate) delays_beyond_retention: IntCounter,
     pub(crate) binary_keys_misplaced: IntCounter,
     topics: Topics,
     pub(crate) transactions: Transactions,
@@ -153,11 +152,6 @@ impl Metrics {
                 "Topics that refuse all messages, because their schema was deleted.",
             )?,
             published: publishing::outcomes(&make)?,
-            delays_beyond_retention: make.counter(
-                "delays_beyond_retention_total",
-                "Messages that were accepted although retention removes them before they are due, because refusing \
-                 them would have lost the valid messages of an older client.",
-            )?,
             binary_keys_misplaced: make.counter(
                 "binary_keys_misplaced_total",
                 "Messages with a binary key that a native publisher placed by the key's Base64, unlike Kafka's.",

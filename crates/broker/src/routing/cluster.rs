@@ -31,6 +31,7 @@ use crate::platform::background::Background;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::forecasts::Forecasts;
+use crate::platform::gate::Gate;
 use crate::platform::limits::{MAP_CATCH_UP, PEER_CALL_TIMEOUT};
 use crate::platform::metrics::Metrics;
 use crate::platform::partition::Partition;
@@ -66,6 +67,7 @@ pub(crate) struct Cluster {
     pub(crate) background: Background,
     /// Whether the metadata group has had no leader for a while, and can't elect one.
     pub(crate) metadata_lacks_quorum: AtomicBool,
+    pub(crate) gate: Gate,
     /// Cancelled when the node begins to shut down.
     pub(crate) draining: CancellationToken,
 }
@@ -100,6 +102,18 @@ impl Cluster {
     /// Refuses work while the node shuts down.
     pub(crate) fn accepting(&self) -> Result<(), ApiError> {
         if self.draining.is_cancelled() { Err(ApiError::draining()) } else { Ok(()) }
+    }
+
+    /// Refuses a client's request unless the [`Gate`] is open, or opens within the time of an election.
+    pub(crate) async fn pass_gate(&self, deadline: Deadline) -> Result<(), ApiError> {
+        if self.gate.is_open() {
+            return Ok(());
+        }
+        self.check_metadata_quorum()?;
+        deadline.for_election().limit(self.gate.opened()).await.map_err(|_| {
+            let map = self.map.current();
+            if map.needs_raise() { ApiError::not_raised(&map) } else { self.no_metadata_leader() }
+        })
     }
 
     /// A runner for work that ends when the node begins to shut down.

@@ -57,8 +57,8 @@ mod tests {
     use quorate_model::meta::deduplication::TopicCommand;
     use quorate_model::meta::topic_options::TopicOptions;
     use quorate_model::{
-        MetaCommand, MetaMachine, NewSubscription, NewTopic, NodeCommand, NodeId, NodeInfo, Replica, ReplicaId, Reply,
-        Retention, RetryPolicy, SubscriptionChange,
+        MetaCommand, MetaMachine, NewSubscription, NewTopic, NodeCommand, NodeId, NodeInfo, Reply, Retention,
+        RetryPolicy, SubscriptionChange,
     };
 
     use super::*;
@@ -133,9 +133,7 @@ mod tests {
             apply(&mut machine, command);
         }
 
-        // A map's feature level counts only once the map names the replicas of the metadata group.
-        let mut after = machine.cluster_map();
-        after.metadata.replicas = vec![Replica { id: ReplicaId::new(1), node: NodeId::new(1) }];
+        let after = machine.cluster_map();
 
         let filters = DeletedFilters::default();
         filters.note(&before, &after);

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_model::level::REPEATED_LOSSES_LEVEL;
 use quorate_model::{GroupId, NodeId, Retention, SubscriptionId};
 use quorate_proto::internal::{LossDetails, RecordLossesRequest, RecordLossesResponse, SubscriptionLoss};
 use tokio::time::Instant;
@@ -18,20 +17,14 @@ use super::cluster::Cluster;
 use super::peers::Traffic;
 use crate::platform::background::report;
 use crate::platform::error::ApiError;
-use crate::platform::forecasts::{Loss, Pair};
+use crate::platform::forecasts::Loss;
 use crate::platform::limits::PEER_CALL_TIMEOUT;
 
-/// Sends the recent losses of filtered subscriptions to the other replicas that are up. While the cluster may have
-/// older nodes, it sends only those of the pairs in `grown`, which have lost messages since the previous sample.
-pub(crate) async fn send(cluster: &Cluster, grown: &[Pair]) {
+/// Sends the recent losses of filtered subscriptions to the other replicas that are up.
+pub(crate) async fn send(cluster: &Cluster) {
     let map = cluster.map.current();
-    let repeats = map.writable_level() >= REPEATED_LOSSES_LEVEL;
     let mut losses = cluster.forecasts.losses.all();
-    if repeats {
-        losses.retain(|pair, _| map.subscription_by_id(pair.1).is_some_and(|it| !it.filter.is_empty()));
-    } else {
-        losses = grown.iter().filter_map(|pair| losses.remove_entry(pair)).collect();
-    }
+    losses.retain(|pair, _| map.subscription_by_id(pair.1).is_some_and(|it| !it.filter.is_empty()));
 
     let mut by_node = BTreeMap::<NodeId, RecordLossesRequest>::new();
     for (pair, loss) in losses {
@@ -39,7 +32,7 @@ pub(crate) async fn send(cluster: &Cluster, grown: &[Pair]) {
             group_id: pair.0.get(),
             subscription_id: pair.1.get(),
             messages: loss.messages,
-            details: repeats.then(|| details_of(&loss)),
+            details: Some(details_of(&loss)),
         };
         let nodes = map.group(pair.0).into_iter().flat_map(|it| &it.replicas).map(|replica| replica.node);
         for node in nodes.filter(|node| *node != cluster.node && cluster.is_up(*node)) {
@@ -65,10 +58,9 @@ pub(crate) fn record(cluster: &Cluster, request: &RecordLossesRequest) -> Record
     for sent in &request.losses {
         let pair = (GroupId::new(sent.group_id), SubscriptionId::new(sent.subscription_id));
         let Some(retention) = cluster.retention_of(pair.0) else { continue };
-        match sent.details.map(|details| loss_of(sent.messages, details)) {
-            Some(loss) if loss.is_reported(Some(retention)) => cluster.forecasts.losses.merge(pair, loss),
-            Some(_) => {}
-            None => cluster.forecasts.losses.set(pair, sent.messages, retention),
+        let loss = sent.details.map(|details| loss_of(sent.messages, details));
+        if let Some(loss) = loss.filter(|loss| loss.is_reported(Some(retention))) {
+            cluster.forecasts.losses.merge(pair, loss);
         }
     }
     RecordLossesResponse {}

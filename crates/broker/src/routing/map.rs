@@ -36,8 +36,8 @@ impl MapView {
         }
     }
 
-    /// Adopts a map if it is newer than the current one. Ignores the map of another cluster: a node of an older version
-    /// sends its map to any caller.
+    /// Adopts a map if it is newer than the current one. Ignores the map of another cluster, whose node may have
+    /// taken a peer's address.
     pub(crate) fn offer(&self, map: Arc<ClusterMap>) {
         // The filters come first, so that no task sees a deletion without its filter.
         self.deleted_filters.note(&self.current(), &map);

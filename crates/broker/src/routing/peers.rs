@@ -23,7 +23,7 @@ use crate::net::framing::{DetachBody, detach_body};
 use crate::platform::limits::{FORWARDED_STREAM_WINDOW_BYTES, PEER_MESSAGE_BYTES, PEER_STREAMS, SENT_MESSAGE_BYTES};
 use crate::platform::settings::Voter;
 
-/// The header with the caller's cluster id, in decimal. Older nodes neither send nor check it.
+/// The header with the caller's cluster id, in decimal.
 pub(crate) const CLUSTER_ID_HEADER: &str = "quorate-cluster-id";
 
 /// A client of another node's `NodeService`.

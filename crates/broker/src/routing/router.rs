@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::{Overload, PendingReply, ProposeError, RaftGroup, RaftGroups};
-use quorate_model::level::{REMOVED_COUNTED_LEVEL, command_level};
+use quorate_model::level::command_level;
 use quorate_model::partition::jobs::BeginRecorded;
 use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionCommand, Replica, Reply, SubscriptionId};
 use tonic::metadata::MetadataMap;
@@ -117,8 +117,7 @@ impl Router {
             let takes_unhandled = map.takes_unhandled(info);
             return PartitionCommand::BeginRecorded(BeginRecorded { subscription, start, takes_unhandled });
         }
-        let counts_removed = self.groups.level() >= REMOVED_COUNTED_LEVEL;
-        PartitionCommand::BeginSubscription { subscription, start, counts_removed }
+        PartitionCommand::BeginSubscription { subscription, start, counts_removed: true }
     }
 
     pub(crate) fn leaders(&self) -> &LeaderCache {

@@ -7,14 +7,13 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_model::level::{FIRST_LEVEL, command_level};
+use quorate_model::level::{FIRST_LEVEL, OLDEST_LEVEL, command_level};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{ClusterId, NodeId};
 use quorate_proto::internal::{Envelope, Hello};
 use quorate_storage::StoreHistory;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::link::Link;
 use super::repeats::Repeats;
@@ -51,8 +50,6 @@ struct Shared {
     level: AtomicU32,
     /// The cluster's id; 0 until it is known.
     cluster_id: AtomicU64,
-    /// Set by the first handshake with a peer of a lower feature level.
-    older_peer: CancellationToken,
     /// Rate limit for logging refused connections, both incoming and outgoing.
     refusals: Repeats,
     state: Mutex<State>,
@@ -91,7 +88,7 @@ impl Peers {
     ) -> Self {
         let level = AtomicU32::new(FIRST_LEVEL);
         let refusals = Repeats::default();
-        let (cluster_id, older_peer, state, before_transfer) = Default::default();
+        let (cluster_id, state, before_transfer) = Default::default();
         let tasks = Tasks::new(runtime.clone());
         let shared = Shared {
             me,
@@ -103,7 +100,6 @@ impl Peers {
             history,
             level,
             cluster_id,
-            older_peer,
             refusals,
             state,
             before_transfer,
@@ -183,14 +179,7 @@ impl Peers {
         if let Some(seen) = seen {
             self.history().check(identity.node, codec::wire_to_position(seen));
         }
-        if identity.feature_level < self.shared.me.feature_level {
-            self.shared.older_peer.cancel();
-        }
         self.rejection_reason(&identity).map_or(Ok(identity), Err)
-    }
-
-    pub(crate) async fn older_peer_connected(&self) {
-        self.shared.older_peer.cancelled().await;
     }
 
     pub(crate) fn identify(&self, cluster: ClusterId) {
@@ -275,6 +264,12 @@ impl Peers {
             ));
         }
 
+        if identity.feature_level < OLDEST_LEVEL && self.level() < OLDEST_LEVEL {
+            return Some(format!(
+                "node {} runs a version before 0.5.0, which can't work with the version of node {}: start all nodes with the newer version, or upgrade all nodes to 0.5.0 first",
+                identity.node, me.node
+            ));
+        }
         if identity.feature_level < self.level() {
             return Some(format!(
                 "node {} runs an older version, which doesn't know what the cluster writes since all nodes were upgraded: start it with the newer one",

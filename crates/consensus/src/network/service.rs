@@ -22,8 +22,7 @@ use tonic::server::NamedService;
 use super::requests::{answer, append_from_wire, append_reply, run_session};
 use super::streams::{self, Incoming};
 use super::{
-    Class, FORWARD_TIME_MAX, HELLO_TIMEOUT, Identity, OTHER_REPLICA, OUTBOX_ENVELOPES, SESSION_WINDOW, UNKNOWN_REQUEST,
-    address, refusal,
+    Class, FORWARD_TIME_MAX, HELLO_TIMEOUT, Identity, OTHER_REPLICA, OUTBOX_ENVELOPES, SESSION_WINDOW, address, refusal,
 };
 use crate::admission::{Overload, Permit};
 use crate::codec;
@@ -187,21 +186,18 @@ impl Inbound {
                 reply.send_later(self.groups.tasks(), comparison::answer(self.groups.clone(), group, body));
             }
             Some(body) => reply.send_later(self.groups.tasks(), async move { answer(&group, body).await }),
-            None => reply.send(refusal(&UNKNOWN_REQUEST)).await,
+            None => reply.send(refusal(&"unknown request")).await,
         }
     }
 
     /// Proposes a command that another node has forwarded, and replies with its outcome.
     async fn serve_propose(&self, group: RaftGroup, propose: wire::Propose, reply: Reply) {
-        let asked = Duration::from_millis(u64::from(propose.timeout_ms));
-        // Older versions send no timeout, which decodes as 0.
-        let time = if asked.is_zero() { FORWARD_TIME_MAX } else { asked.min(FORWARD_TIME_MAX) };
+        let time = Duration::from_millis(u64::from(propose.timeout_ms)).min(FORWARD_TIME_MAX);
         let permit = match self.admit(group.id(), propose.command.len()) {
             Ok(permit) => permit,
             Err(overload) => return reply.send(propose_reply(Err(ProposeError::Overloaded(overload)))).await,
         };
 
-        let is_first_release = propose.cluster_level == 0;
         // The sender may have learned of a cluster upgrade before this node.
         self.groups.raise_level(propose.cluster_level);
         let command = match group.id() {
@@ -220,14 +216,7 @@ impl Inbound {
             // Release the permit even after a timeout. The command may still commit, but no caller waits for it.
             drop(permit);
             let late = |_| Err(ProposeError::Unknown { why: "no quorum within the sender's time".to_owned() });
-            let outcome = match outcome.unwrap_or_else(late) {
-                // Nodes at feature level 1 can't decode `DiskFull`, and would treat the outcome as unknown.
-                Err(ProposeError::DiskFull { .. }) if is_first_release => {
-                    Err(ProposeError::Overloaded(Overload { setting: "free disk space".into(), limit: 0 }))
-                }
-                outcome => outcome,
-            };
-            reply.send(propose_reply(outcome)).await;
+            reply.send(propose_reply(outcome.unwrap_or_else(late))).await;
         });
 
         // The first poll enqueues the proposal, which preserves arrival order. The rest runs in a task, so that one

@@ -2,7 +2,6 @@
 
 mod status;
 
-use quorate_model::level::HINTS_LEVEL;
 use quorate_model::limits::ZONE_BYTES_MAX;
 use quorate_model::meta::Sizes;
 use quorate_model::meta::hints::HintCommand;
@@ -64,10 +63,7 @@ impl Session {
             {
                 replica_repair::check(&self.cluster, state, node).await?;
             }
-            match self.cluster.map.current().writable_level() >= HINTS_LEVEL {
-                true => MetaCommand::Hint(HintCommand::PinnedMove { group, join, leave }),
-                false => MetaCommand::Replicas(ReplicaCommand::Move { group, join, leave }),
-            }
+            MetaCommand::Hint(HintCommand::PinnedMove { group, join, leave })
         };
         self.change(&command, deadline).await?;
         Ok(v1::MoveReplicaResponse {})

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_model::access::{AccessMode, NodeCertificate, PrivateKey};
-use quorate_model::level::ACCESS_LEVEL;
 use quorate_model::{CertificateCommand, ClusterMap, MetaCommand, NodeId, NodeInfo};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -45,8 +44,7 @@ async fn propose(cluster: &Cluster, command: Result<CertificateCommand, rcgen::E
 /// with a certificate may not know yet that the mode is open again.
 fn next(map: &ClusterMap) -> Option<Result<CertificateCommand, rcgen::Error>> {
     let Some(key) = map.authority_keys.first() else {
-        let is_wanted = map.access.mode != AccessMode::Open && map.writable_level() >= ACCESS_LEVEL;
-        return is_wanted.then(bootstrap);
+        return (map.access.mode != AccessMode::Open).then(bootstrap);
     };
     map.access.certificates.nodes.iter().find_map(|(node, known)| {
         let hosts = hosts(map.nodes.get(node)?, map.kafka_address(*node));
@@ -153,7 +151,7 @@ mod tests {
             peer_address: "[::1]:50052".to_owned(),
             store_id: 1,
             zone: String::new(),
-            level: 2,
+            level: quorate_model::FEATURE_LEVEL,
         }
     }
 

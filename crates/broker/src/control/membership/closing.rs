@@ -8,8 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_model::access::{AccessMode, ApiKey, Caller, Grant, Pattern, Role};
-use quorate_model::level::ACCESS_LEVEL;
-use quorate_model::{AccessChange, AccessCommand, ClusterMap, KeyName, MetaCommand, pem};
+use quorate_model::{AccessChange, AccessCommand, ClusterMap, KeyName, MetaCommand, text};
 use tracing::{info, warn};
 
 use crate::access::caller::{KEY_PREFIX, hash, new_secret};
@@ -89,6 +88,8 @@ impl AdminKey {
     /// Sets the access mode to `closed` unless another initial voter has, and waits until clients can connect with TLS.
     /// Fails if the cluster is open and already in use.
     pub(crate) async fn close_cluster(self, cluster: Arc<Cluster>) -> Result<(), AdminKeyError> {
+        cluster.gate.opened().await;
+
         let mut maps = cluster.map.watch();
         let mut pauses = Pauses::new(RETRY_PAUSE);
         loop {
@@ -96,11 +97,6 @@ impl AdminKey {
             // The saved map may be stale: the cluster may have topics by now.
             let Some(map) = cluster.newest_map(Deadline::after(PEER_CALL_TIMEOUT)).await else { continue };
             let Some(change) = self.next(&map, cluster.env.wall_clock_ms()) else { break };
-            if map.writable_level() < ACCESS_LEVEL {
-                // All initial voters have to register first.
-                let _ = tokio::time::timeout(PEER_CALL_TIMEOUT, maps.changed()).await;
-                continue;
-            }
             let command = MetaCommand::Access(AccessCommand { by: vec![administrator()], change });
             match cluster.change(&command, Deadline::after(PEER_CALL_TIMEOUT)).await {
                 Ok(_) => {
@@ -188,8 +184,8 @@ fn is_new(map: &ClusterMap) -> bool {
 }
 
 /// Extracts the API key from the content of a key file. The error never shows that content.
-pub(super) fn parse(text: &[u8]) -> Result<String, String> {
-    let text = pem::text(text);
+pub(super) fn parse(content: &[u8]) -> Result<String, String> {
+    let text = text::decode(content).map_err(|error| format!("isn't text: {error}"))?;
     let key = text.trim();
     let secret = key.strip_prefix(KEY_PREFIX).unwrap_or_default();
     let is_long_enough = (SECRET_CHARACTERS_MIN..=SECRET_CHARACTERS_MAX).contains(&secret.len());

@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::future::{BoxFuture, FutureExt};
 use quorate_consensus::{BoxIo, Env, Listener};
-use quorate_model::{NodeId, pem};
+use quorate_model::{NodeId, text};
 use quorate_storage::{OpenError, Storage};
 use tokio_rustls::TlsConnector;
 use tracing::warn;
@@ -38,10 +38,11 @@ pub struct InvitationError {
 impl Invitation {
     pub(crate) fn read(file: &Path) -> Result<Self, InvitationError> {
         let wrong = |why: String| InvitationError { file: file.to_owned(), why };
-        let text = std::fs::read(file).map_err(|error| wrong(format!("can't be read: {error}")))?;
+        let bytes = std::fs::read(file).map_err(|error| wrong(format!("can't be read: {error}")))?;
+        let text = text::decode(&bytes).map_err(|error| wrong(error.to_string()))?;
         let expected =
             "contains no invitation; expected the text that `quorate node invite` prints, which begins with qi1_";
-        Self::parse(pem::text(&text).trim()).ok_or_else(|| wrong(expected.to_owned()))
+        Self::parse(text.trim()).ok_or_else(|| wrong(expected.to_owned()))
     }
 
     fn parse(text: &str) -> Option<Self> {

@@ -12,9 +12,10 @@ use bytes::Bytes;
 use quorate_consensus::Env;
 use quorate_consensus::env::{ChannelSettings, channel};
 use quorate_model::access::{NodeCredentials, PrivateKey};
+use quorate_model::level::OLDEST_LEVEL;
 use quorate_model::{ClusterMap, NodeId, Reason};
 use quorate_proto::internal::node_service_client::NodeServiceClient;
-use quorate_proto::internal::{EnrollRequest, JoinRequest, JoinResponse, RegisterRequest};
+use quorate_proto::internal::{EnrollRequest, JoinRequest, JoinResponse, RegisterRequest, WatchMapRequest};
 use quorate_storage::{NodeIdentity, Storage, StorageError};
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -45,6 +46,17 @@ pub enum JoinError {
         reason: Reason,
         /// The error message.
         why: String,
+    },
+    /// A new node can't join a cluster whose feature level is too low for this version.
+    #[error(
+        "the cluster at {address} (cluster.join) has feature level {level}, and this version needs level \
+         {OLDEST_LEVEL}. Finish that cluster's upgrade to 0.5.0 or later before you add this node"
+    )]
+    OldCluster {
+        /// The address of the node that answered.
+        address: String,
+        /// The cluster's feature level.
+        level: u32,
     },
     /// No node answered.
     #[error(
@@ -292,6 +304,9 @@ async fn ask(
                 }
             };
             let client = NodeServiceClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES);
+            if !request.has_joined() {
+                refuse_old_cluster(client.clone(), address).await?;
+            }
             match tokio::time::timeout(PEER_CALL_TIMEOUT, request.send(client)).await {
                 Ok(Ok(joined)) => return Ok(joined.into_inner()),
                 Ok(Err(status)) => match reason_of(&status).filter(is_final) {
@@ -311,5 +326,20 @@ async fn ask(
             return Err(JoinError::NoAnswer { asked: join.join(", "), why });
         }
         tokio::time::sleep(jittered(pauses.next_pause())).await;
+    }
+}
+
+/// Fails if the node at `address` belongs to an old cluster, which would register a new node but never work with it.
+/// Any other outcome is left to the request to join.
+async fn refuse_old_cluster(mut client: NodeServiceClient<Channel>, address: &str) -> Result<(), JoinError> {
+    let asked = async {
+        let mut maps = client.watch_map(WatchMapRequest::default()).await.ok()?.into_inner();
+        ClusterMap::decode(&maps.message().await.ok()??.cluster_map).ok()
+    };
+    match tokio::time::timeout(PEER_CALL_TIMEOUT, asked).await {
+        Ok(Some(map)) if map.needs_raise() => {
+            Err(JoinError::OldCluster { address: address.to_owned(), level: map.level })
+        }
+        _ => Ok(()),
     }
 }

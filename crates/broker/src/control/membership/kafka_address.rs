@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use quorate_model::level::KAFKA_LEVEL;
 use quorate_model::{MetaCommand, NodeCommand};
 
 use crate::platform::background::report;
@@ -12,15 +11,13 @@ use crate::platform::limits::{PEER_CALL_TIMEOUT, RETRY_PAUSE};
 use crate::routing::cluster::Cluster;
 use crate::routing::map::jittered;
 
-/// Sets or removes this node's address whenever the map differs from `address`. Waits until all nodes know the command.
+/// Sets or removes this node's address whenever the map differs from `address`.
 pub(crate) async fn publish(cluster: Arc<Cluster>, address: Option<String>) {
     let node = cluster.node;
     let mut maps = cluster.map.watch();
     loop {
-        let outdated = maps.wait_for(|map| {
-            let may_change = map.writable_level() >= KAFKA_LEVEL && map.nodes.contains_key(&node);
-            may_change && map.kafka_address(node) != address.as_deref()
-        });
+        let outdated =
+            maps.wait_for(|map| map.nodes.contains_key(&node) && map.kafka_address(node) != address.as_deref());
         if outdated.await.is_err() {
             return;
         }

@@ -1,5 +1,5 @@
-//! Whether the node should get requests: it is registered, has a cluster map, has opened its groups, reaches a majority
-//! of the metadata group, has a working disk, and isn't shutting down.
+//! Whether the node should get requests: it is registered, has a cluster map, has opened its gate and its groups, reaches
+//! a majority of the metadata group, has a working disk, and isn't shutting down.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -8,6 +8,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
+
+use crate::platform::gate::Gate;
 
 /// The gRPC health service name for readiness. The names of the client services report the same status.
 pub const READY_SERVICE: &str = "quorate.ready";
@@ -19,6 +21,7 @@ pub const LIVE_SERVICE: &str = "";
 #[derive(Clone)]
 pub struct Readiness {
     progress: Arc<watch::Sender<Progress>>,
+    gate: Gate,
     draining: CancellationToken,
 }
 
@@ -31,11 +34,13 @@ struct Progress {
     /// Whether the node hears from less than a majority of the metadata group.
     lacks_majority: bool,
     has_slow_disk: bool,
+    /// Whether the node's map is that of an older version, whose feature level has yet to be raised.
+    awaits_raise: bool,
 }
 
 impl Readiness {
-    pub(crate) fn new(draining: CancellationToken) -> Self {
-        Self { progress: Arc::new(watch::Sender::new(Progress::default())), draining }
+    pub(crate) fn new(gate: Gate, draining: CancellationToken) -> Self {
+        Self { progress: Arc::new(watch::Sender::new(Progress::default())), gate, draining }
     }
 
     /// Records that the node is registered as of this map version.
@@ -63,13 +68,20 @@ impl Readiness {
         self.progress.send_if_modified(|progress| std::mem::replace(&mut progress.has_slow_disk, is_slow) != is_slow);
     }
 
+    /// Records whether the node waits for the raise of an older cluster's feature level.
+    pub(crate) fn awaits_raise(&self, awaits: bool) {
+        self.progress.send_if_modified(|progress| std::mem::replace(&mut progress.awaits_raise, awaits) != awaits);
+    }
+
     /// Why the node isn't ready; `None` if it is.
     pub fn missing(&self) -> Option<&'static str> {
-        let Progress { registered, reconciled, lacks_majority, has_slow_disk } = *self.progress.borrow();
+        let Progress { registered, reconciled, lacks_majority, has_slow_disk, awaits_raise } = *self.progress.borrow();
         match registered {
             _ if self.draining.is_cancelled() => Some("draining"),
             _ if has_slow_disk => Some("the disk hangs, or is far slower than those of most nodes"),
+            _ if awaits_raise => Some("the cluster's feature level is too low: not enough nodes are upgraded yet"),
             None => Some("not registered in the cluster yet"),
+            Some(_) if !self.gate.is_open() => Some("not all initial voters have registered yet"),
             // A restarted node begins with its saved map, whose groups may be long out of date.
             Some(version) if reconciled < version => Some("groups not opened yet"),
             Some(_) if lacks_majority => Some("no majority of the metadata group can be reached"),

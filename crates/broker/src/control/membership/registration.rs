@@ -2,19 +2,16 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use quorate_model::access::AccessMode;
-use quorate_model::level::OWNERS_LEVEL;
 use quorate_model::{
     Attribution, AuditedCommand, ClusterMap, GroupId, MetaCommand, MetaRejected, MetaReply, NodeCommand, NodeId,
     NodeInfo, Reason,
 };
 use quorate_proto::internal::RegisterRequest;
-use tokio::time::Instant;
 use tracing::{debug, info};
 
 use crate::platform::background::Pauses;
@@ -25,10 +22,6 @@ use crate::platform::limits::{PEER_CALL_TIMEOUT, REQUEST_TIME_MAX, RETRY_PAUSE};
 use crate::routing::cluster::{Cluster, METADATA_GROUP};
 use crate::routing::map::{ask, jittered};
 use crate::routing::peers::Traffic;
-
-/// How long a node of a new cluster lets an initial voter with an older version register first. The time starts when
-/// the metadata group has a leader.
-const OLDER_FOUNDER_WAIT: Duration = Duration::from_secs(10);
 
 /// The id and details with which a node registers.
 #[derive(Clone)]
@@ -59,19 +52,8 @@ pub(crate) async fn register(cluster: Arc<Cluster>, node: Registrant) -> Result<
 /// Repeats the registration until the cluster accepts it, or refuses it for good.
 async fn register_until_answered(cluster: &Cluster, node: &Registrant) -> Result<u64, NodeFailure> {
     let mut pauses = Pauses::new(RETRY_PAUSE);
-    let mut led_since = None;
-    let mut has_level = false;
     loop {
-        if cluster.router.leader(GroupId::METADATA).is_some() {
-            led_since.get_or_insert_with(Instant::now);
-        }
-        let may_wait = !has_level && led_since.is_none_or(|since| since.elapsed() < OLDER_FOUNDER_WAIT);
-        let attempt = tokio::select! {
-            biased;
-            () = older_founder_found(cluster), if may_wait => Err(ApiError::no_leader(METADATA_GROUP)),
-            attempt = register_once(cluster, node) => attempt,
-        };
-        match attempt {
+        match register_once(cluster, node).await {
             Ok(version) => {
                 info!("node registered");
                 return Ok(version);
@@ -83,17 +65,8 @@ async fn register_until_answered(cluster: &Cluster, node: &Registrant) -> Result
         }
         // Peers refuse Raft traffic from an unknown disk, so a node whose disk was replaced would wait for ever. Their
         // maps show the reason.
-        has_level |= ask_maps(cluster, node).await?;
+        ask_maps(cluster, node).await?;
         tokio::time::sleep(jittered(pauses.next_pause())).await;
-    }
-}
-
-/// Completes only if an initial voter with an older version has to register first. The first registration sets a new
-/// cluster's feature level, and the cluster then refuses older nodes.
-async fn older_founder_found(cluster: &Cluster) {
-    cluster.router.groups().older_peer_connected().await;
-    if !cluster.map.current().nodes.is_empty() {
-        std::future::pending::<()>().await;
     }
 }
 
@@ -213,20 +186,17 @@ fn is_transient(cluster: &Cluster, reason: Reason) -> bool {
     reason == Reason::CertificateRequired && cluster.node_tls.has_certificate()
 }
 
-/// Asks the other voters for their cluster maps. Returns whether any node has registered according to one of them,
-/// which means that the cluster's feature level is set.
+/// Asks the other voters for their cluster maps.
 ///
 /// # Errors
 /// If an answer shows that the cluster rejects this node.
-async fn ask_maps(cluster: &Cluster, node: &Registrant) -> Result<bool, NodeFailure> {
-    let mut has_nodes = false;
+async fn ask_maps(cluster: &Cluster, node: &Registrant) -> Result<(), NodeFailure> {
     let others = cluster.map.metadata_replicas().into_iter().filter(|replica| replica.node != node.id);
     let mut requests: FuturesUnordered<_> =
         others.map(|replica| tokio::time::timeout(PEER_CALL_TIMEOUT, ask(replica.node, &cluster.peers))).collect();
     while let Some(answer) = requests.next().await {
         let rejected = match answer {
             Ok(Ok(Some(map))) => {
-                has_nodes |= !map.nodes.is_empty();
                 store_mismatch(&map, node).map(|rejected| NodeFailure::new(rejected.reason(), rejected.to_string()))
             }
             Ok(Err(status)) => reason_of(&status)
@@ -237,7 +207,7 @@ async fn ask_maps(cluster: &Cluster, node: &Registrant) -> Result<bool, NodeFail
         };
         rejected.map_or(Ok(()), Err)?;
     }
-    Ok(has_nodes)
+    Ok(())
 }
 
 fn store_mismatch(map: &ClusterMap, node: &Registrant) -> Option<MetaRejected> {
@@ -252,7 +222,7 @@ fn store_mismatch(map: &ClusterMap, node: &Registrant) -> Option<MetaRejected> {
 /// Wraps the command with which a node joins, so that it leaves an event in the audit log.
 pub(crate) fn audited(cluster: &Cluster, command: MetaCommand) -> MetaCommand {
     let map = cluster.map.current();
-    if map.access.mode == AccessMode::Open || map.writable_level() < OWNERS_LEVEL {
+    if map.access.mode == AccessMode::Open {
         return command;
     }
     let audited = AuditedCommand::new(String::new(), String::new(), cluster.env.wall_clock_ms(), &command);

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use quorate_model::level::SKIP_IDS_LEVEL;
 use quorate_model::{GroupId, MetaCommand};
 
 use super::readiness::Readiness;
@@ -21,14 +20,9 @@ const POLL: Duration = Duration::from_secs(1);
 /// map, because that has a higher version than the cluster's.
 pub(crate) async fn run(cluster: &Cluster, readiness: &Readiness, version: u64, is_restored: bool) {
     let groups = cluster.router.groups();
-    let mut is_due = is_restored;
-    let can_skip = || cluster.map.current().writable_level() >= SKIP_IDS_LEVEL;
     if is_restored {
         drop(cluster.map.watch().wait_for(|map| map.version >= version).await);
-        if can_skip() {
-            skip(cluster).await;
-            is_due = false;
-        }
+        skip(cluster).await;
         let last = cluster.map.current().groups().map(|state| state.group).max();
         groups.set_restored_map(version, last.unwrap_or(GroupId::METADATA));
     }
@@ -37,9 +31,8 @@ pub(crate) async fn run(cluster: &Cluster, readiness: &Readiness, version: u64, 
     loop {
         let copies = groups.storage().diverged_copies();
         let newest = copies.iter().rfind(|copy| copy.group == GroupId::METADATA).map(|copy| copy.time_ms);
-        if (is_due || newest.is_some() && newest != handled) && can_skip() {
+        if newest.is_some() && newest != handled {
             skip(cluster).await;
-            is_due = false;
             handled = newest;
         }
         tokio::time::sleep(POLL).await;
@@ -47,6 +40,7 @@ pub(crate) async fn run(cluster: &Cluster, readiness: &Readiness, version: u64, 
 }
 
 async fn skip(cluster: &Cluster) {
+    cluster.gate.opened().await;
     loop {
         let result = cluster.change(&MetaCommand::SkipIds, Deadline::after(REQUEST_TIME_MAX)).await;
         report("skipping ids", &result);

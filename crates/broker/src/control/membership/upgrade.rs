@@ -5,14 +5,21 @@
 //! The cluster's level is the lowest that its nodes have registered, so older versions need not know of a hold.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use quorate_model::level::OLDEST_LEVEL;
 use quorate_model::{NodeInfo, Reason};
 use quorate_proto::v1;
+use tokio::time::timeout;
+use tracing::warn;
 
 use super::registration::{self, Registrant};
 use crate::platform::error::ApiError;
 use crate::platform::failure::NodeFailure;
 use crate::routing::cluster::Cluster;
+
+/// How often a node that waits for the raise of an old cluster's level logs that, and repeats its registration.
+const RAISE_WAIT: Duration = Duration::from_secs(10);
 
 fn registrant(cluster: &Cluster, level: u32) -> Registrant {
     Registrant { id: cluster.node, info: NodeInfo { level, ..cluster.config.info.clone() } }
@@ -21,7 +28,7 @@ fn registrant(cluster: &Cluster, level: u32) -> Registrant {
 /// The feature level with which a node first tries to register. A node that `holds` the upgrade offers `saved`, the
 /// level of its saved map, instead of its `own`. In a new cluster or node `saved` is 0, so there is no level to hold.
 pub(super) fn first_level(holds: bool, saved: u32, own: u32) -> u32 {
-    if holds && saved > 0 { saved.min(own) } else { own }
+    if holds && saved > 0 { saved.max(OLDEST_LEVEL).min(own) } else { own }
 }
 
 /// Registers the node at its start, and returns the version of the map that includes it.
@@ -29,6 +36,20 @@ pub(super) fn first_level(holds: bool, saved: u32, own: u32) -> u32 {
 /// # Errors
 /// If the cluster rejects the node.
 pub(crate) async fn register(cluster: &Arc<Cluster>) -> Result<u64, NodeFailure> {
+    // The leader raises a node that it takes to be down with that node's former details, which can overwrite a
+    // registration that has just arrived. So only a registration after the raise is final.
+    while cluster.map.current().needs_raise() {
+        register_lowest_level(cluster).await?;
+        let mut maps = cluster.map.watch();
+        if timeout(RAISE_WAIT, maps.wait_for(|map| !map.needs_raise())).await.is_err() {
+            warn!("{}", ApiError::not_raised(&cluster.map.current()).message());
+        }
+    }
+    register_lowest_level(cluster).await
+}
+
+/// Registers the lowest feature level that this node may offer and the cluster accepts.
+async fn register_lowest_level(cluster: &Arc<Cluster>) -> Result<u64, NodeFailure> {
     let own = cluster.config.info.level;
     let mut level = first_level(cluster.config.may_hold_upgrade, cluster.map.current().level, own);
     loop {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::RaftGroup;
-use quorate_model::level::CLUSTER_ID_LEVEL;
 use quorate_model::meta::Sizes;
 use quorate_model::{
     BalanceTolerance, ClusterId, ClusterMap, GroupId, MetaCommand, NodeId, ReplicaCommand, UnreachableNodes,
@@ -17,6 +16,7 @@ use tokio::time::Instant;
 use tracing::{debug, info};
 
 use self::waiting::ImbalanceTimer;
+use crate::control::membership::old_cluster;
 use crate::platform::background::{Background, Wake, report};
 use crate::platform::deadline::Deadline;
 use crate::platform::limits::{BALANCE_PERIOD, MOVES_AT_ONCE, REQUEST_TIME_MAX};
@@ -70,9 +70,12 @@ impl Balancer {
         if self.cluster.map.current().id.is_none() { Wake::OnChangeOrAt(next) } else { Wake::At(next) }
     }
 
-    /// Completes a new cluster's metadata, and proposes the planned steps that can begin now.
+    /// Completes a new cluster's metadata or raises an old cluster's feature level, and proposes the planned steps that can begin now.
     async fn balance(&self, metadata: &RaftGroup, state: &mut State) {
         let map = self.cluster.map.current();
+        if map.needs_raise() {
+            return report("raising the feature level", &old_cluster::raise(&self.cluster).await);
+        }
         if map.metadata.replicas.is_empty() {
             // Record the metadata group's placement only after all initial voters have registered.
             let replicas = metadata.members();
@@ -81,7 +84,7 @@ impl Balancer {
             }
             return;
         }
-        if map.id.is_none() && map.writable_level() >= CLUSTER_ID_LEVEL {
+        if map.id.is_none() {
             self.propose(MetaCommand::SetClusterId(ClusterId::new(fastrand::u64(1..)))).await;
         }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use futures::stream::{self, StreamExt};
 use quorate_consensus::{GroupSpec, OpenGroupError, Peer, RaftGroup, RaftGroups};
+use quorate_model::level::OLDEST_LEVEL;
 use quorate_model::{ClusterMap, GroupId, NodeId, Reason, ReplicaId};
 use quorate_storage::{Storage, StorageError};
 use tracing::{info, warn};
@@ -64,10 +65,16 @@ impl Reconciler {
                 return;
             }
 
-            self.cluster.peers.learn(&map, self.cluster.node);
-            self.groups.raise_level(map.writable_level());
-            map.id.into_iter().for_each(|id| self.groups.identify(id));
-            self.groups.set_peers(peers(self.cluster.node, &self.voters, &map));
+            self.announce(&map);
+            // Until the raise, the partitions stay closed and the map unsaved, so that the older version can still open
+            // this directory.
+            if map.needs_raise() {
+                self.place(&map).await;
+                match maps.changed().await {
+                    Ok(()) => continue,
+                    Err(_) => return,
+                }
+            }
 
             // Most changes of the map concern no replica. The steps that visit every replica are skipped for them.
             let previous = finished.take().filter(|finished| has_same_placement(finished, &map));
@@ -102,6 +109,20 @@ impl Reconciler {
             if opened {
                 pauses.reset();
             }
+        }
+    }
+
+    /// Passes the map's nodes, id and feature level to the rest of the node.
+    fn announce(&self, map: &ClusterMap) {
+        self.cluster.peers.learn(map, self.cluster.node);
+        self.groups.raise_level(map.writable_level());
+        map.id.into_iter().for_each(|id| self.groups.identify(id));
+        self.groups.set_peers(peers(self.cluster.node, &self.voters, map));
+
+        // The gate opens after the Raft groups have learned the level, because they check each proposal against it.
+        self.readiness.awaits_raise(map.needs_raise());
+        if map.writable_level() >= OLDEST_LEVEL {
+            self.cluster.gate.open();
         }
     }
 

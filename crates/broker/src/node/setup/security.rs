@@ -89,7 +89,7 @@ impl Security {
             let own = credentials::load(&broker.storage).await?;
             let keeper = Credentials { cluster: Arc::clone(cluster), storage: broker.storage.clone(), own };
             tasks.spawn_once("node_certificate", keeper.run());
-            tasks.spawn("certificate_authority", Arc::clone(cluster), authority::run);
+            tasks.behind(&cluster.gate).spawn("certificate_authority", Arc::clone(cluster), authority::run);
         }
 
         if !has_admin_key {

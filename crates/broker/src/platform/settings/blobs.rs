@@ -65,10 +65,6 @@ pub struct TierLimits {
 /// Named objects that all nodes share. Names are paths with `/`. Once an operation has returned, every node must see
 /// its effect. Every operation must end within a limited time.
 pub trait BlobStore: Debug + Send + Sync {
-    /// Gives the store a function that says whether the cluster has nodes of an earlier version. Those may look for
-    /// objects under other paths, so a store may have to keep to the older layout.
-    fn share_with_older(&self, _has_older_nodes: Box<dyn Fn() -> bool + Send + Sync>) {}
-
     /// Creates or replaces an object, atomically and durably.
     fn put<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, io::Result<()>>;
 

@@ -65,14 +65,14 @@ async fn a_command_that_the_map_allows_is_accepted_before_the_raft_groups_learn_
     let command = PartitionCommand::BeginSubscription { subscription, start, counts_removed: true }.encode();
     let target = Target { group, replicas: &replicas };
     let execute = || router.execute(target, command.clone(), Routing::Direct, Deadline::after(LEADER_WAIT));
-    assert!(matches!(execute().await, Err(RouteError::NotYetSupported { level: REMOVED_COUNTED_LEVEL })));
+    assert!(matches!(execute().await, Err(RouteError::NotYetSupported { .. })));
 
     let mut map = ClusterMap::default();
     map.version = 1;
-    map.level = REMOVED_COUNTED_LEVEL;
+    map.level = quorate_model::FEATURE_LEVEL;
     map.metadata.replicas = replicas.clone();
     router.map.offer(Arc::new(map));
-    assert!(router.groups.level() < REMOVED_COUNTED_LEVEL);
+    assert!(router.groups.level() < quorate_model::FEATURE_LEVEL);
     let outcome = execute().await;
     assert!(matches!(outcome, Ok(Reply::Subscription(Ok(_)))), "{outcome:?}");
 }
