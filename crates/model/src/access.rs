@@ -90,11 +90,6 @@ impl Access {
         of_callers.chain(of_names).filter_map(|scope| self.quotas.get_key_value(&scope)).collect()
     }
 
-    /// Whether any quota limits a number of resources, such as topics. Such quotas need feature level 3.
-    pub(crate) fn limits_counts(&self) -> bool {
-        self.quotas.values().any(|quota| Resource::COUNTS.iter().any(|resource| quota.get(*resource) > 0))
-    }
-
     /// The grants of a caller.
     pub fn grants_of(&self, caller: &Caller) -> impl Iterator<Item = &Grant> {
         self.grants.get(caller).into_iter().flatten()
@@ -150,7 +145,7 @@ impl KeyHash {
 
     /// The first four bytes of the hash in hex. Users tell the secrets of one key apart by it.
     pub fn fingerprint(&self) -> String {
-        self.0.iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+        crate::text::hex(&self.0[..4])
     }
 }
 

@@ -102,7 +102,6 @@ pub enum PartitionCommand {
         batch: Bytes,
     },
     /// Append a client's batch that has a producer id. The id is tracked per scope, apart from the broker's own ids.
-    /// Needs [`OWNERS_LEVEL`](crate::level::OWNERS_LEVEL).
     AppendScoped {
         /// The leader's wall clock when it proposed the command.
         time_ms: u64,
@@ -132,8 +131,7 @@ pub enum PartitionCommand {
         subscription: SubscriptionId,
         /// Records from here on are delivered.
         start: Offset,
-        /// Whether records that retention has already removed from `start` on count as lost. Needs
-        /// [`REMOVED_COUNTED_LEVEL`](crate::level::REMOVED_COUNTED_LEVEL).
+        /// Whether records that retention has already removed from `start` on count as lost.
         counts_removed: bool,
     },
     /// Like [`PartitionCommand::BeginSubscription`], in a queue or in a queue's dead-letter topic.
@@ -186,12 +184,12 @@ pub enum PartitionCommand {
         ranges: Vec<Range<Offset>>,
     },
     /// Like [`PartitionCommand::Delete`]. From then on, the partition remembers which messages were deleted even after
-    /// retention has trimmed their offsets. Needs [`TRIMMED_DELETIONS_LEVEL`](crate::level::TRIMMED_DELETIONS_LEVEL).
+    /// retention has trimmed their offsets.
     DeleteTracked {
         /// The offsets to delete. A partition that is being imported accepts the command only if this is empty.
         ranges: Vec<Range<Offset>>,
     },
-    /// Commit a transaction of a route. Needs [`TRANSACTIONS_LEVEL`](crate::level::TRANSACTIONS_LEVEL).
+    /// Commit a transaction of a route.
     Transact(Transaction),
     /// Commit a route's transaction that has large copies or failed messages.
     TransactRoute(RouteTransaction),

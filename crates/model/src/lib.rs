@@ -16,6 +16,7 @@
 //! | [`pubsub_names`] | the Pub/Sub project and id in a local name |
 //! | [`codec`] | the encoding of commands, replies and checkpoints |
 //! | [`level`] | feature levels: which commands a cluster may write |
+//! | `legacy` | the old feature levels that the replay of the metadata depends on |
 //! | [`command`], [`reply`] | Raft proposals and their results |
 //! | [`machine`] | the replicated state machine: a partition or the metadata |
 //! | [`partition`] | appends, idempotent producers, the offset index, subscriptions and their deliveries |
@@ -36,6 +37,7 @@ pub mod diagnosis;
 pub mod forecast;
 pub mod invariant;
 pub mod inventory;
+mod legacy;
 pub mod level;
 pub mod machine;
 pub mod meta;
@@ -50,7 +52,7 @@ use quorate_types::opaque;
 #[cfg(feature = "sagas")]
 pub use quorate_types::saga;
 pub use quorate_types::{
-    ack_id, batch, blob, ids, limits, message_id, names, partitioner, pem, period, reason, record, sabotage,
+    ack_id, batch, blob, ids, limits, message_id, names, partitioner, pem, period, reason, record, sabotage, text,
 };
 
 pub use ack_id::AckId;

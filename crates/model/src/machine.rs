@@ -135,14 +135,6 @@ impl Machine {
         }
     }
 
-    /// The feature level needed to read this state machine's checkpoint.
-    pub fn level(&self) -> u32 {
-        match self {
-            Machine::Partition(machine) => machine.level(),
-            Machine::Meta(machine) => machine.level(),
-        }
-    }
-
     /// Encodes the whole state as a checkpoint. Equal states give equal bytes on every replica.
     pub fn checkpoint(&self) -> Bytes {
         match self {

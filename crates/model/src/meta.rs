@@ -65,8 +65,8 @@ use self::catalog::Catalog;
 use self::cluster_map::MapHead;
 use self::deduplication::DeduplicationWindows;
 use self::details::Details;
+use self::formats::Sections;
 use self::formats::parts::Parts;
-use self::formats::{HeadTraits, Sections};
 use self::import::Imports;
 use self::maps::TopicTable;
 use self::nodes::Nodes;
@@ -324,22 +324,9 @@ impl MetaMachine {
         Applied { reply: Reply::Meta(outcome), changes: Vec::new(), effects }
     }
 
-    /// The feature level needed to read this state machine's checkpoint.
-    pub(crate) fn level(&self) -> u32 {
-        self.checkpoint_sections().format(self.head_traits()).since
-    }
-
-    fn head_traits(&self) -> HeadTraits {
-        HeadTraits { level: self.nodes.level, has_extended_names: self.topics.keys().any(TopicName::is_extended) }
-    }
-
-    fn checkpoint_sections(&self) -> Sections<(Vec<PrivateKey>, Arc<AuditLog>)> {
-        self.sections((self.authority_keys.clone(), Arc::clone(&self.audit)))
-    }
-
     /// Encodes the whole state as a checkpoint.
     pub fn checkpoint(&self) -> Bytes {
-        self.checkpoint_sections().encode(self, self.head_traits())
+        self.sections((self.authority_keys.clone(), Arc::clone(&self.audit))).encode(self)
     }
 
     /// Restores the state machine from a checkpoint.

@@ -15,6 +15,8 @@ use quorate_model::{
     SubscriptionId, TopicId,
 };
 
+use crate::checkpoint_formats::up_to_redrives;
+
 const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(1);
 const PARTITION: PartitionId = PartitionId::new(TopicId::new(1), 0);
 const INTERVAL_MS: u64 = 30_000;
@@ -243,7 +245,7 @@ fn a_redrive_delivers_once_per_dead_letter_in_key_order_and_within_its_limit() {
 
     let checkpoint = leader.machine.checkpoint();
     let remembered = [3, 3, 1, 0, 0, 0, 0, 10, 1, 0, 0, 0, 1, 11, 1, 0, 0, 0, 2, 12];
-    assert!(checkpoint[0] == 9 && checkpoint.ends_with(&remembered), "{checkpoint:?}");
+    assert!(up_to_redrives(&checkpoint).ends_with(&remembered), "{checkpoint:?}");
     let message = RedriveMessage::new(5, Position::at(Offset::new(6)), MessageMeta::default(), Some(KeyHash(7)));
     let command =
         PartitionCommand::Redrive(Redrive { subscription: SUBSCRIPTION, retries_max: 2, messages: vec![message] });

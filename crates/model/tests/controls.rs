@@ -11,6 +11,8 @@ use quorate_model::{
     NodeCommand, NodeId, NodeInfo, Reply, Retention, RetryPolicy, SubscriptionChange, SubscriptionId, TopicId,
 };
 
+use crate::checkpoint_formats::without_parts;
+
 const BILLING: SubscriptionId = SubscriptionId::new(1);
 
 /// Applies a command as a caller's request that arrived at `time_ms`.
@@ -105,7 +107,7 @@ fn pausing_a_subscription_sets_its_etag_and_update_time_and_a_retry_does_not_und
 
     let deletion = MetaCommand::DeleteSubscription { request_id: String::new(), name: "b".parse().unwrap() };
     ask(&mut machine, 14, &deletion).unwrap();
-    assert_eq!(machine.checkpoint()[0], 4, "nothing of the subscription is left");
+    assert_eq!(*machine.cluster_map().details, Details::default(), "nothing of the subscription is left");
 }
 
 #[test]
@@ -146,11 +148,12 @@ fn controls_have_stable_formats_of_level_3_and_are_exported_apart_from_the_map()
     let map = machine.cluster_map();
     let stored = [&[1, 1, 1, 1, 50, 20, 5, 100, 1][..], &push_bytes].concat();
     for encoded in [machine.checkpoint(), map.encode()] {
-        assert!(encoded[0] == 8 && encoded.ends_with(&[&stored[..], &[0, 1, 1, 7, 0, 0]].concat()), "{encoded:?}");
+        assert!(without_parts(&encoded).ends_with(&[&stored[..], &[0, 1, 1, 7, 0, 0]].concat()), "{encoded:?}");
     }
     assert_eq!(MetaMachine::restore(&machine.checkpoint()).unwrap(), machine);
     assert_eq!(ClusterMap::decode(&map.encode()).unwrap(), map);
-    assert_eq!(map.encode_for_export(false)[0], 4);
+    let of_format_8 = [&[8], &without_parts(&map.encode())[1..]].concat();
+    assert_eq!(ClusterMap::decode(&of_format_8.into()).unwrap(), map);
     assert_eq!(map.details.export()[..], [&[1], &stored[..]].concat());
     assert_eq!(*Details::import(&map.details.export()).unwrap().controls[&BILLING], controls);
     assert!(!format!("{map:?}").contains(&secret));
@@ -177,11 +180,14 @@ fn numbered_settings_have_stable_formats_of_level_4_and_end_with_their_subscript
 
     let map = machine.cluster_map();
     for encoded in [machine.checkpoint(), map.encode()] {
-        assert!(encoded[0] == 9 && encoded.ends_with(&[1, 1, 1, 0, 7]), "{encoded:?}");
+        // One part, its length, its tag, and its value.
+        assert!(encoded.ends_with(&[1, 6, 2, 1, 1, 1, 0, 7]), "{encoded:?}");
     }
+    let encoded = map.encode();
+    let of_format_9 = [&[9], &encoded[1..encoded.len() - 8], &[1, 1, 1, 0, 7]].concat();
+    assert_eq!(ClusterMap::decode(&of_format_9.into()).unwrap(), map);
     assert_eq!(MetaMachine::restore(&machine.checkpoint()).unwrap(), machine);
     assert_eq!(ClusterMap::decode(&map.encode()).unwrap(), map);
-    assert_eq!(map.encode_for_export(false)[0], 4);
     assert_eq!(numbered::export(&map.supplement().subscription_settings)[..], [1, 1, 1, 1, 0, 7]);
     let all = [(Setting::MaxDeliveriesPerSecond, 7), (Setting::SkipUnhealthy, 1), (Setting::MaxBacklogAgeMs, 9)];
     assert_eq!(numbered::import(&[1, 1, 1, 3, 0, 7, 1, 1, 2, 9]).unwrap()[&BILLING], all.into());
@@ -192,5 +198,5 @@ fn numbered_settings_have_stable_formats_of_level_4_and_end_with_their_subscript
     assert_eq!(machine.cluster_map().setting(BILLING, Setting::MaxDeliveriesPerSecond), Some(8), "a retry");
     let deletion = MetaCommand::DeleteSubscription { request_id: String::new(), name: "b".parse().unwrap() };
     ask(&mut machine, 10, &deletion).unwrap();
-    assert!(machine.checkpoint()[0] < 9);
+    assert!(machine.cluster_map().supplement().subscription_settings.is_empty());
 }

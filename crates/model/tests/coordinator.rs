@@ -9,7 +9,7 @@ use quorate_model::coordinator::{
     ClassicChange, ClassicMember, Committer, CoordinatorCommand, CoordinatorEntry, CoordinatorReply, GroupCommand,
     GroupRejected, NewOffset, OffsetCommit, Protocol, partition_of,
 };
-use quorate_model::level::{KAFKA_LEVEL, command_level};
+use quorate_model::level::command_level;
 use quorate_model::partition::Payload;
 use quorate_model::{
     Change, Codec, Machine, MachineKind, PartitionCommand, PartitionId, Record, RecordBatchBuilder, Reply, TopicId,
@@ -71,13 +71,13 @@ fn commands() -> Vec<GroupCommand> {
 fn entries_replies_and_checkpoints_keep_their_bytes() {
     let kind = MachineKind::Partition(HERE);
     let encoded = entry(true, commands());
-    assert_eq!(command_level(&encoded), KAFKA_LEVEL);
+    assert_eq!(command_level(&encoded), 3);
     let mut machine = Machine::new(kind);
     let reply = machine.apply(1, &encoded).reply;
     let mut replies = vec![CoordinatorReply::Group(Ok(())); 7];
     replies.push(CoordinatorReply::Group(Err(GroupRejected::NotEmpty)));
     assert_eq!(reply, Reply::Coordinated(replies));
-    assert_eq!((machine.level(), Machine::restore(kind, &machine.checkpoint()).as_ref()), (KAFKA_LEVEL, Ok(&machine)));
+    assert_eq!(Machine::restore(kind, &machine.checkpoint()).as_ref(), Ok(&machine));
     let all = [encoded, reply.encode(), machine.checkpoint()].map(|bytes| hex(&bytes));
     insta::assert_snapshot!(all.join("\n\n"), @r"
     31fd0068e5cf8b010000010800010167000008636f6e73756d65720572616e676501610201610101690163022f68fbc8
@@ -88,10 +88,11 @@ fn entries_replies_and_checkpoints_keep_their_bytes() {
 
     020a080000000000000000000000000000000106
 
-    0a0903010100000200000000000000000001010000fd0068e5cf8b010000000000000000000000000000000000000000
+    0d0903010100000200000000000000000001010000fd0068e5cf8b010000000000000000000000000000000000000000
     000000000000000000017d0102016700040208636f6e73756d65720572616e6765017a01017a0101690163022f68fbc8
     affce0930400010572616e6765046d657461046d696e650101010102fb580201016dfd0068e5cf8b010000010000a041
-    01680000000000000000000001fd0068e5cf8b01000000000000fb63010000000000000000000001
+    01680000000000000000000001fd0068e5cf8b01000000000000fb630100000000000000000000010000000800000000
+    00000000
     ");
 }
 

@@ -11,6 +11,8 @@ use quorate_model::{
     TopicId,
 };
 
+use crate::checkpoint_formats::without_parts;
+
 fn cluster() -> MetaMachine {
     let client_address = "a:1".to_owned();
     let peer_address = "a:2".to_owned();
@@ -103,11 +105,10 @@ fn the_formats_with_deduplication_windows_are_stable_and_not_exported() {
     apply(&mut machine, create(1_000));
     let map = machine.cluster_map();
     for encoded in [machine.checkpoint(), map.encode()] {
-        assert!(encoded[0] == 8 && encoded.ends_with(&[0, 1, 1, 251, 232, 3, 0, 0, 0, 0, 0]), "{encoded:?}");
+        assert!(without_parts(&encoded).ends_with(&[0, 1, 1, 251, 232, 3, 0, 0, 0, 0, 0]), "{encoded:?}");
     }
     assert_eq!(MetaMachine::restore(&machine.checkpoint()).as_ref(), Ok(&machine));
     assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
-    assert_eq!([false, true].map(|with_access| map.encode_for_export(with_access)[0]), [4, 4]);
     apply(&mut machine, update("", None, DEDUPLICATION_MS));
-    assert_eq!(machine.checkpoint()[0], 4, "the default needs no newer format");
+    assert!(without_parts(&machine.checkpoint()).ends_with(&[0; 7]), "the default is stored");
 }

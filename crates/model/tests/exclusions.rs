@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_model::level::{EXCLUSIONS_LEVEL, command_level};
+use quorate_model::level::command_level;
 use quorate_model::partition::subscription::deliver::{
     DeliverySettings, DispatchLimits, Dispatcher, Exclusion, LeaseId,
 };
@@ -16,6 +16,8 @@ use quorate_model::{
     Offset, PartitionCommand, PartitionId, PartitionMachine, Record, RecordBatch, Reply, RetryPolicy, SubscriptionId,
     TopicId,
 };
+
+use crate::checkpoint_formats::up_to_redrives;
 
 const SOURCE: PartitionId = PartitionId::new(TopicId::new(1), 0);
 pub(crate) const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(7);
@@ -151,14 +153,13 @@ fn excluded_messages_are_counted_once_and_traced() {
 #[test]
 fn counts_of_filtered_and_failed_messages_are_in_checkpoints_until_the_subscription_is_deleted() {
     let mut partition = Partition::new();
-    let first_format = partition.machine.checkpoint()[0];
     partition.exclude(&[Exclusion::Filtered, Exclusion::Filtered, Exclusion::Failed(String::new())]);
     let checkpoint = partition.machine.checkpoint();
     assert_eq!(PartitionMachine::restore(SOURCE, &checkpoint).as_ref(), Ok(&partition.machine));
     // One subscription, its id, its filtered and failed messages, and no redrives.
-    assert!(checkpoint.ends_with(&[1, 7, 2, 1, 0, 0]), "{checkpoint:?}");
+    assert!(up_to_redrives(&checkpoint).ends_with(&[1, 7, 2, 1, 0, 0]), "{checkpoint:?}");
     partition.apply(&PartitionCommand::EndSubscription { subscription: SUBSCRIPTION });
-    assert_eq!(partition.machine.checkpoint()[0], first_format);
+    assert!(up_to_redrives(&partition.machine.checkpoint()).ends_with(&[0, 0, 0]));
 }
 
 #[test]
@@ -227,7 +228,7 @@ fn commands_that_count_filtered_failed_and_lost_messages_keep_their_encoding_and
     let settled = Partition::new().exclude(&[Exclusion::Filtered, Exclusion::Failed("no".into())]);
     let lost = PartitionCommand::Account(Accounting::DeadLetterLost { subscription: SUBSCRIPTION, number: 4 });
     let encoded = [settled, lost, trim(0, 1), failed_route(3, true)].map(|command| command.encode().to_vec());
-    assert!(encoded.iter().all(|command| command_level(command) == EXCLUSIONS_LEVEL));
+    assert!(encoded.iter().all(|command| command_level(command) == 3));
     let expected: [&[u8]; 4] = [
         &[32, 0, 7, 1, 1, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 5, 0, 1, 1, 1, 2, 110, 111, 1, 1, 2],
         &[32, 1, 7, 4],

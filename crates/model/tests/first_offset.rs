@@ -87,6 +87,6 @@ fn remove_before_and_a_checkpoint_with_its_first_offset_keep_their_encoding() {
     apply(&mut machine, &remove(0, 4, None));
     let checkpoint = machine.checkpoint();
     // One part of two bytes: its tag, and the offset.
-    assert!(checkpoint.ends_with(&[1, 2, 3, 4]), "{checkpoint:?}");
+    assert!(crate::checkpoint_formats::up_to_parts(&checkpoint).ends_with(&[1, 2, 3, 4]), "{checkpoint:?}");
     assert_eq!(PartitionMachine::restore(PARTITION, &checkpoint), Ok(machine));
 }

@@ -3,14 +3,13 @@
 use std::ops::Range;
 
 use quorate_model::batch::kafka::{KafkaBatch, KafkaRecord};
-use quorate_model::level::{GAPS_LEVEL, command_level};
+use quorate_model::level::command_level;
 use quorate_model::partition::commit::{Lookup, Plan, Request};
-use quorate_model::partition::gaps::placeholder;
 use quorate_model::partition::import::{ImportStep, ImportedBatch, Positions};
 use quorate_model::partition::{MergedAppend, MergedPart, Payload};
 use quorate_model::{
-    AppendRejected, Change, Codec, Machine, Offset, PartitionCommand, PartitionId, PartitionMachine, ProducerId,
-    ProducerStamp, Record, RecordBatchBuilder, Reply, Retention, TopicId,
+    AppendRejected, Change, Codec, Offset, PartitionCommand, PartitionId, PartitionMachine, ProducerId, ProducerStamp,
+    Record, RecordBatchBuilder, Reply, Retention, TopicId,
 };
 
 const PARTITION: PartitionId = PartitionId::new(TopicId::new(1), 0);
@@ -146,7 +145,7 @@ fn an_import_adds_a_gap_once_and_may_use_the_offsets_of_a_pending_one() {
 #[test]
 fn the_placeholders_of_a_released_command_are_deleted_as_they_are_appended() {
     let mut log = Log::importing();
-    let batch = Payload(placeholder::batch(PARTITION, "1/1/1".to_owned(), 5).unwrap().bytes().clone());
+    let batch = Payload::of(PARTITION, vec![Record::default(); 5]).unwrap();
     for _ in 0..2 {
         log.step(ImportStep::Placeholders { time_ms: 1, base_offset: Offset::new(1), batch: batch.clone() });
         assert_eq!((log.ends(), log.machine.deleted().first_kept(Offset::new(1)).get()), ((6, 6), 6));
@@ -165,7 +164,6 @@ fn retention_does_not_count_a_gap_and_removes_it_with_its_segment() {
     let one_batch = Retention { bytes: Some(record().0.len() as u64), ..Retention::UNLIMITED };
     assert_eq!(due(one_batch), Some(PartitionCommand::TrimTo { offset: Offset::new(1) }));
 
-    assert_eq!(Machine::Partition(log.machine.clone()).level(), GAPS_LEVEL);
     log.apply(&PartitionCommand::TrimTo { offset: Offset::new(101) });
     assert_eq!((log.machine.next_gap(Offset::ZERO), log.machine.deleted().count()), (None, 0));
 }
@@ -183,7 +181,7 @@ fn the_formats_of_gaps_never_change() {
     let mut lines = Vec::new();
     for step in steps {
         let encoded = PartitionCommand::ImportStep(step.clone()).encode();
-        assert_eq!(command_level(&encoded), GAPS_LEVEL);
+        assert_eq!(command_level(&encoded), 4);
         assert!(PartitionCommand::decode(&[&[20], &encoded[1..]].concat().into()).is_err(), "the tag of level 2");
         lines.push(format!("{encoded:x}"));
         log.step(step);

@@ -1,6 +1,6 @@
 //! The hints in the cluster map, their formats, and differences of maps.
 
-use quorate_model::level::{HINTS_LEVEL, command_level};
+use quorate_model::level::command_level;
 use quorate_model::meta::hints::{HintCommand, StepSet};
 use quorate_model::{
     GroupId, MetaCommand, MetaMachine, NewTopic, NodeCommand, NodeId, NodeInfo, Offset, Retention, TopicId,
@@ -13,7 +13,7 @@ fn cluster(partitions: u32) -> (MetaMachine, TopicId) {
         let client_address = "a:1".to_owned();
         let peer_address = "a:2".to_owned();
         let zone = String::new();
-        let info = NodeInfo { client_address, peer_address, store_id: node, zone, level: HINTS_LEVEL };
+        let info = NodeInfo { client_address, peer_address, store_id: node, zone, level: 4 };
         machine.apply(MetaCommand::Node(NodeCommand::Register { node: NodeId::new(node), info }));
     }
     machine.apply(MetaCommand::CreateKeyedTopic(NewTopic {
@@ -62,7 +62,7 @@ fn the_formats_of_hints_never_change() {
     for command in [pinned_move(&machine), steps(topic, "do:reserve", 9)] {
         assert_eq!(
             (command_level(&command.encode()), MetaCommand::decode(&command.encode())),
-            (HINTS_LEVEL, Ok(command.clone()))
+            (4, Ok(command.clone()))
         );
         lines.push(command.encode());
         machine.apply(command);

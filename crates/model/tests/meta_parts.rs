@@ -1,4 +1,4 @@
-//! The parts of the metadata: their format at feature level 5, and their conversion from the formats of level 4.
+//! The parts of the metadata: their format, and what the replay of older feature levels does to them.
 
 use quorate_model::access::{KeyHash, Password};
 use quorate_model::level::command_level;
@@ -86,41 +86,27 @@ fn cluster_with_parts() -> MetaMachine {
     machine
 }
 
-/// Returns the version byte of the machine's encodings. It first checks that the checkpoint, the map and a difference
-/// of maps each decode to the same state.
-fn format_of(machine: &MetaMachine) -> u8 {
+/// Checks that the checkpoint, the map and a difference of maps each decode to the same state.
+fn assert_round_trips(machine: &MetaMachine) {
     let map = machine.cluster_map();
     let checkpoint = machine.checkpoint();
     assert_eq!(MetaMachine::restore(&checkpoint).as_ref(), Ok(machine));
     assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
     let empty = ClusterMap::default();
     assert_eq!(empty.with_difference(&map.encode_difference(&empty)).as_ref(), Ok(&map));
-    assert_eq!(map.encode()[0], checkpoint[0]);
-    checkpoint[0]
 }
 
 #[test]
-fn format_12_is_written_once_the_last_node_has_level_5_and_its_bytes_never_change() {
+fn the_bytes_of_the_parts_never_change() {
     let mut machine = cluster_with_parts();
-    register(&mut machine, 1, "east", 5);
-    assert_eq!(format_of(&machine), 11);
-    register(&mut machine, 2, "west", 5);
-    assert_eq!(format_of(&machine), 12);
+    register_both(&mut machine, 5);
+    assert_round_trips(&machine);
 
     let map = machine.cluster_map();
     assert!(map.cleanup(JOBS).is_queue && map.is_pinned(PartitionId::new(JOBS, 0)) && map.kafka_reads_in_zone());
     assert_eq!((map.erasure().every_ms, map.leader_zone()), (Some(60_000), Some("west")));
     assert_eq!(["do:ship", "do:pack"].map(|step| map.first_possible_use(JOBS, step).get()), [0, 7]);
     insta::assert_snapshot!(format!("{:x}\n{:x}", map.encode(), machine.checkpoint()));
-}
-
-#[test]
-fn an_exported_map_has_a_format_that_older_backup_commands_can_decode() {
-    let mut machine = cluster_with_parts();
-    register_both(&mut machine, 5);
-    let map = machine.cluster_map();
-    assert_eq!(map.encode_for_export(false)[0], 4);
-    assert_eq!(map.encode_for_export(true)[0], 11);
 }
 
 #[test]
@@ -161,11 +147,12 @@ fn from_level_5_on_only_adding_partitions_changes_the_recorded_time_of_the_parti
         let map = machine.cluster_map();
         map.partitions_since_ms(map.topic_by_id(JOBS).unwrap())
     };
-    assert_eq!((update(&mut machine, 10, 1), format_of(&machine)), (10, 11));
+    assert_eq!(update(&mut machine, 10, 1), 10);
     register_both(&mut machine, 5);
     assert_eq!([(20, 1), (30, 2), (40, 2)].map(|(ms, count)| update(&mut machine, ms, count)), [10, 30, 30]);
     // The checkpoint ends with the part `partitions_since_ms`: its length, its tag, and one topic id with its time.
-    assert!(format_of(&machine) == 12 && machine.checkpoint().ends_with(&[4, 16, 1, 1, 30]));
+    assert!(machine.checkpoint().ends_with(&[4, 16, 1, 1, 30]));
+    assert_round_trips(&machine);
 }
 
 #[test]
@@ -184,8 +171,8 @@ fn the_formats_about_push_secrets_never_change() {
     let mut machine = MetaMachine::new();
     register_both(&mut machine, 3);
     register_both(&mut machine, 5);
-    assert_eq!(format_of(&machine), 12);
-    assert!(machine.cluster_map().exports_push_secrets() && machine.checkpoint().ends_with(&[1, 2, 10, 1]));
+    assert_round_trips(&machine);
+    assert!(machine.checkpoint().ends_with(&[1, 2, 10, 1]));
 }
 
 #[test]
@@ -347,11 +334,11 @@ fn the_formats_of_schedules_have_level_5_and_never_change() {
     }
     let imported = ImportChange::Schedules(vec![("a".parse().unwrap(), None)]);
     lines.push(MetaCommand::Import(Box::new(ImportCommand::Change(JOBS, imported))).encode());
-    assert!(lines.iter().all(|command| command_level(command) == 5) && format_of(&machine) == 12);
+    assert!(lines.iter().all(|command| command_level(command) == 5));
+    assert_round_trips(&machine);
     lines.extend([machine.cluster_map().encode(), machine.checkpoint()]);
     insta::assert_snapshot!(lines.iter().map(|bytes| format!("{bytes:x}")).collect::<Vec<_>>().join("\n"));
 
-    assert_eq!(machine.cluster_map().encode_for_export(true)[0], 11);
     apply(&mut machine, MetaCommand::DeleteTopic { request_id: String::new(), name: "jobs".parse().unwrap() });
     assert!(machine.cluster_map().schedules().is_empty());
 }

@@ -1,11 +1,13 @@
 //! Idle producers of clients expire; those of the broker don't.
 
-use quorate_model::level::{UPKEEP_LEVEL, command_level};
+use quorate_model::level::command_level;
 use quorate_model::limits::{PRODUCER_IDLE_MS, PRODUCERS_WITHOUT_EXPIRY};
 use quorate_model::{
     AppendRejected, Codec, PartitionCommand, PartitionId, PartitionMachine, ProducerId, ProducerStamp, Record,
     RecordBatchBuilder, Reply, TopicId,
 };
+
+use crate::checkpoint_formats::up_to_parts;
 
 const PARTITION: PartitionId = PartitionId::new(TopicId::new(1), 0);
 const FEW: u64 = PRODUCERS_WITHOUT_EXPIRY as u64;
@@ -73,9 +75,9 @@ fn a_repeated_command_or_a_clock_that_was_ahead_forgets_no_producer() {
 fn the_formats_of_the_expiry_of_idle_producers_never_change() {
     let machine = &mut PartitionMachine::new(PARTITION);
     let command = PartitionCommand::ExpireProducers { time_ms: 5, idle_ms: 6 };
-    assert_eq!((&command.encode()[..], command_level(&command.encode())), (&[59, 5, 6][..], UPKEEP_LEVEL));
+    assert_eq!((&command.encode()[..], command_level(&command.encode())), (&[59, 5, 6][..], 4));
     [7, 8].into_iter().for_each(|id| assert_eq!(append(machine, id, 0, true), Ok(false)));
     apply(machine, &command);
     let checkpoint = machine.checkpoint();
-    assert_eq!((checkpoint[0], &checkpoint[checkpoint.len() - 6..]), (11, &[1, 4, 6, 1, 1, 5][..]));
+    assert!(up_to_parts(&checkpoint).ends_with(&[1, 4, 6, 1, 1, 5]), "{checkpoint:?}");
 }

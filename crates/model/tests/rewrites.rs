@@ -17,7 +17,7 @@ mod unpromised;
 
 use std::ops::Range;
 
-use quorate_model::level::{CLEANUP_LEVEL, command_level};
+use quorate_model::level::command_level;
 use quorate_model::meta::cleanup::{self, Cleanup, CleanupChange, CleanupCommand};
 use quorate_model::meta::deduplication::TopicCommand;
 use quorate_model::meta::topic_options::TopicOptions;
@@ -27,9 +27,8 @@ use quorate_model::partition::import::ImportStep;
 use quorate_model::partition::rewrite::{CleanupStep, Purpose, Requests, SourceMarks, Tombstones};
 use quorate_model::partition::streams::StreamKey;
 use quorate_model::{
-    ClusterMap, Command, Machine, MetaCommand, MetaMachine, NewTopic, NodeCommand, NodeId, NodeInfo, Offset,
-    PartitionCommand, PartitionId, PartitionMachine, Record, RecordBatch, Reply, Retention, TopicChange, TopicId,
-    TopicName,
+    ClusterMap, Command, MetaCommand, MetaMachine, NewTopic, NodeCommand, NodeId, NodeInfo, Offset, PartitionCommand,
+    PartitionId, PartitionMachine, Record, RecordBatch, Reply, Retention, TopicChange, TopicId, TopicName,
 };
 
 const PARTITION: PartitionId = PartitionId::new(TopicId::new(1), 0);
@@ -144,14 +143,6 @@ fn a_trim_of_settled_messages_is_refused_unless_it_names_the_current_seek_count(
 }
 
 #[test]
-fn a_checkpoint_needs_the_feature_level_of_rewrites_only_once_a_rewrite_has_begun() {
-    let mut log = Log::new();
-    assert!(Machine::Partition(log.0.clone()).level() < CLEANUP_LEVEL);
-    log.accepts(begin());
-    assert_eq!(Machine::Partition(log.0).level(), CLEANUP_LEVEL);
-}
-
-#[test]
 fn the_formats_of_rewrites_never_change() {
     let mut log = Log::new();
     let mut lines = Vec::new();
@@ -165,7 +156,7 @@ fn the_formats_of_rewrites_never_change() {
         CleanupStep::TrimSettled { offset: Offset::new(3), seeks: 0 },
     ];
     for command in steps.map(PartitionCommand::Cleanup) {
-        assert_eq!(command_level(&command.encode()), CLEANUP_LEVEL);
+        assert_eq!(command_level(&command.encode()), 4);
         log.apply(&command);
         lines.extend([command.encode(), log.0.checkpoint()]);
     }
@@ -193,7 +184,7 @@ fn the_formats_of_cleanup_settings_never_change() {
         MetaCommand::Cleanup(Box::new(CleanupCommand::Erase { time_ms: 1, every_ms: Some(60_000), after: Some(2) }));
     let commands = [update.with_options(TopicOptions { cleanup: Some(change), ..TopicOptions::default() }), erase];
     let encoded = commands.map(|command| Command::Meta(command).encode());
-    assert!(encoded.iter().all(|command| command_level(command) == CLEANUP_LEVEL));
+    assert!(encoded.iter().all(|command| command_level(command) == 4));
     let settings = [(
         TopicId::new(1),
         Cleanup { acknowledged_ms: Some(5), is_queue: true, compacts: false, ..Cleanup::default() },
@@ -208,7 +199,7 @@ fn the_formats_of_cleanup_settings_never_change() {
 #[test]
 fn the_format_of_an_imported_block_never_changes() {
     let command = PartitionCommand::ImportStep(ImportStep::Block { time_ms: 4, block: block(3..6) });
-    assert_eq!(command_level(&command.encode()), CLEANUP_LEVEL);
+    assert_eq!(command_level(&command.encode()), 4);
     assert_eq!(PartitionCommand::decode(&command.encode()).as_ref(), Ok(&command));
     insta::assert_snapshot!(format!("{:x}", command.encode()));
 }
@@ -218,7 +209,7 @@ fn the_map_and_the_checkpoint_with_cleanup_settings_never_change() {
     let client_address = "a:1".to_owned();
     let peer_address = "a:2".to_owned();
     let zone = String::new();
-    let info = NodeInfo { client_address, peer_address, store_id: 1, zone, level: CLEANUP_LEVEL };
+    let info = NodeInfo { client_address, peer_address, store_id: 1, zone, level: 4 };
     let queue = TopicCommand::Create(NewTopic {
         time_ms: 0,
         request_id: String::new(),

@@ -14,6 +14,8 @@ use quorate_model::{
     NodeId, NodeInfo, Partitioner, Reply, Retention, TopicChange, TopicId,
 };
 
+use crate::checkpoint_formats::without_parts;
+
 fn cluster() -> MetaMachine {
     let client_address = "a:1".to_owned();
     let peer_address = "a:2".to_owned();
@@ -135,22 +137,20 @@ fn commands_with_kafka_settings_a_partitioner_or_a_kafka_name_have_stable_bytes_
 }
 
 #[test]
-fn an_exported_map_has_a_released_format_and_its_supplement_restores_the_kafka_names() {
+fn the_supplement_of_an_exported_map_restores_the_kafka_names() {
     let mut machine = cluster();
     let longest = "9".repeat(249);
     for name in ["_schemas", "topic-1._schemas", &longest] {
         apply(&mut machine, TopicCommand::Create(new(name)), TopicOptions::default()).unwrap();
     }
-    assert_eq!([machine.checkpoint()[0], machine.cluster_map().encode()[0]], [8, 8]);
     apply(&mut machine, TopicCommand::Update(change("_schemas")), setting("a", "b")).unwrap();
     let map = machine.cluster_map();
-    assert!(map.encode().ends_with(&[1, 1, 1, 1, b'a', 1, b'b', 0]));
+    assert!(without_parts(&map.encode()).ends_with(&[1, 1, 1, 1, b'a', 1, b'b', 0]));
     assert_eq!(MetaMachine::restore(&machine.checkpoint()).as_ref(), Ok(&machine));
 
     let exported = map.encode_for_export(false);
     let mut copy = ClusterMap::decode(&exported).unwrap();
     let names: Vec<_> = copy.topics.keys().map(ToString::to_string).collect();
-    assert_eq!(exported[0], 4);
     assert_eq!(names, ["topic-01._schemas", "topic-1._schemas", &format!("topic-3.{longest}")[..249]]);
     let mut supplement = map.supplement();
     supplement.kafka_topics = KafkaTopics::decode(&supplement.kafka_topics.encode()).unwrap();

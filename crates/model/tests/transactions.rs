@@ -144,12 +144,10 @@ fn transaction_encodings_are_stable() {
         ");
 
     let mut primary = Partition::new(PRIMARY);
-    assert_eq!(primary.machine.checkpoint()[0], 4, "the first release reads it as long as there is no transaction");
     primary.commit(0x0102, &[], &["x"]).unwrap();
     let checkpoint = primary.machine.checkpoint();
-    assert_eq!((checkpoint[0], primary.machine.level()), (5, 2));
     assert_eq!(Machine::restore(primary.machine.kind(), &checkpoint).as_ref(), Ok(&primary.machine));
-    insta::assert_snapshot!(hex(&checkpoint), @"0501000101000000000002000000000000000000000000000000000100fb0201000502033e3e0000000100000068ceef590100000000000000000000000000000000000000000000000000000000000000000000000000000006000000000000000178013e01fb02010001");
+    insta::assert_snapshot!(hex(&checkpoint), @"0d01000101000000000002000000000000000000000000000000000100fb0201000502033e3e0000000100000068ceef590100000000000000000000000000000000000000000000000000000000000000000000000000000006000000000000000178013e01fb020100010000000000000000000000000000000000080000000000000000");
 }
 
 fn hex(bytes: &[u8]) -> String {

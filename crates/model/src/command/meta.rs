@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::QuotaScope;
 use crate::codec::{self, CodecError};
 use crate::ids::ClusterId;
-use crate::level::{JOBS_LEVEL, Tag};
+use crate::level::Tag;
 use crate::limits::META_COMMAND_BYTES_MAX;
 use crate::meta::catalog::{CatalogCommand, ResourceChange};
 use crate::meta::cleanup::CleanupCommand;
@@ -235,7 +235,7 @@ impl MetaCommand {
 
     /// Whether a command of an earlier feature level holds a setting that only level 5 can decode.
     fn has_level_5_setting(&self) -> bool {
-        let is_new = |setting: &Setting| setting.level() >= JOBS_LEVEL;
+        let is_new = |setting: &Setting| setting.is_of_level_5();
         match self {
             MetaCommand::Settings(command) => command.change.keys().any(is_new),
             MetaCommand::Cleanup(command) => matches!(**command, CleanupCommand::TopicWithUnhandled(..)),

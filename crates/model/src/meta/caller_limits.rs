@@ -1,7 +1,7 @@
 //! Keeps one caller of a closed cluster from filling the metadata (docs/design/limits.md).
 //!
 //! A caller's *use* of a limit is what all resources take whose names it has the permission to create. Its *share* is
-//! the most that it may use. From [`SHARES_LEVEL`] on, each limit is a third higher, so that the share of a caller who
+//! the most that it may use. From `SHARES_LEVEL` on, each limit is a third higher, so that the share of a caller who
 //! is alone equals the earlier limit.
 //!
 //! A cluster is *closed* while it enforces access control.
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::catalog::Kind;
 use super::{MetaMachine, MetaRejected, TopicState};
 use crate::access::{AccessMode, Caller, Permission};
-use crate::level::SHARES_LEVEL;
+use crate::legacy::SHARES_LEVEL;
 use crate::limits::{
     CATALOG_BYTES_MAX, CLUSTER_PARTITIONS_MAX, OWNERS_BYTES_MAX, PUSH_BYTES_MAX, SCHEDULES_BYTES_MAX, SCHEDULES_MAX,
     SHARE_GROUPS_BYTES_MAX, SUBSCRIPTIONS_BYTES_MAX, SUBSCRIPTIONS_MAX, TOPICS_MAX,

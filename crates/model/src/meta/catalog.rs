@@ -12,7 +12,7 @@ use super::{
     MetaMachine, MetaRejected, MetaReply, NewSubscription, NewTopic, SubscriptionChange, TopicChange, TopicState,
 };
 use crate::ids::{SubscriptionId, TopicId};
-use crate::level::SINGLE_VERSION_DELETION_LEVEL;
+use crate::legacy::SINGLE_VERSION_DELETION_LEVEL;
 use crate::limits::NAME_BYTES_MAX;
 use crate::names::{SubscriptionName, TopicName};
 
@@ -292,18 +292,19 @@ mod tests {
     }
 
     #[test]
-    fn catalog_formats_are_stable_and_unused_while_the_catalog_is_empty() {
+    fn catalog_formats_are_stable() {
         let command = MetaCommand::Catalog(Box::new(write("s", None, Some(vec![9]))));
         assert_eq!(command.encode()[..], [136, 16, 3, 1, b's', 0, 1, 1, 9, 0, 0]);
         let mut machine = MetaMachine::new();
         machine.apply(command);
-        for encoded in [machine.checkpoint(), machine.cluster_map().encode()] {
-            assert!(encoded[0] == 6 && encoded.ends_with(&[1, 3, 1, 1, b's', 1, 0, 1, 9, 0]), "{encoded:?}");
-        }
         assert_eq!(ClusterMap::decode(&machine.cluster_map().encode()), Ok(machine.cluster_map()));
         assert_eq!(MetaMachine::restore(&machine.checkpoint()).as_ref(), Ok(&machine));
-        machine.apply(MetaCommand::Catalog(Box::new(write("s", Some(1), None))));
-        assert_eq!(machine.checkpoint()[0], 4);
+
+        // Format 6 ends with the catalog. The sections that follow it are empty here.
+        let checkpoint = machine.checkpoint();
+        let up_to_catalog = checkpoint.strip_suffix(&[0; 9]).expect("empty sections");
+        assert!(up_to_catalog.ends_with(&[1, 3, 1, 1, b's', 1, 0, 1, 9, 0]), "{checkpoint:?}");
+        assert_eq!(MetaMachine::restore(&[&[6], &up_to_catalog[1..]].concat().into()), Ok(machine));
     }
 
     #[test]

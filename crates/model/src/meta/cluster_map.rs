@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use crate::access::{Access, Caller, KeyHash, PrivateKey};
 use crate::codec::{self, CodecError};
 use crate::ids::{ClusterId, GroupId, NodeId, PartitionId, ReplicaId, SubscriptionId, TopicId};
-use crate::level::{FEATURE_LEVEL, FIRST_LEVEL, PASSWORDS_LEVEL};
+use crate::level::{FIRST_LEVEL, OLDEST_LEVEL};
 use crate::machine::MachineKind;
 use crate::meta::catalog::Catalog;
 use crate::meta::deduplication::DeduplicationWindows;
 use crate::meta::details::Details;
 use crate::meta::formats::parts::Parts;
-use crate::meta::formats::{self, HeadTraits, Sections};
+use crate::meta::formats::{self, Sections};
 use crate::meta::import::Imports;
 use crate::meta::maps::{SubscriptionTable, TopicTable};
 use crate::meta::{
@@ -23,7 +23,6 @@ use crate::meta::{
     TopicState,
 };
 use crate::names::{KeyName, TopicName};
-use crate::sabotage::{Bug, is_planted};
 
 const WHAT: &str = "cluster map";
 
@@ -168,10 +167,12 @@ impl ClusterMap {
     /// The highest feature level that may be written now. It is level 1 until all initial voters have registered,
     /// because their feature levels are unknown until then.
     pub fn writable_level(&self) -> u32 {
-        if is_planted(Bug::LevelNotAsked) {
-            return FEATURE_LEVEL;
-        }
         if self.metadata.replicas.is_empty() { FIRST_LEVEL } else { self.level }
+    }
+
+    /// Whether an older version has left the cluster below [`OLDEST_LEVEL`]. A cluster without nodes has no level yet.
+    pub fn needs_raise(&self) -> bool {
+        (FIRST_LEVEL..OLDEST_LEVEL).contains(&self.level)
     }
 
     /// The topic with this name.
@@ -258,16 +259,11 @@ impl ClusterMap {
     /// Encodes what a node needs to reconnect to its cluster and to authorize requests meanwhile: the nodes, the
     /// metadata group's placement, the cluster id and access control state. Compare the bytes to detect a change.
     pub fn rejoin_state(&self) -> Vec<u8> {
-        codec::encode(formats::FIRST.version, &(&self.nodes, &self.metadata, self.id, &*self.access)).to_vec()
+        codec::encode(formats::FORMAT, &(&self.nodes, &self.metadata, self.id, &*self.access)).to_vec()
     }
 
     /// Encodes the map for another node.
     pub fn encode(&self) -> Bytes {
-        self.encode_for(self.level)
-    }
-
-    /// Encodes the map for readers of this feature level.
-    fn encode_for(&self, level: u32) -> Bytes {
         let head = MapHead {
             version: self.version,
             level: self.level,
@@ -292,30 +288,19 @@ impl ClusterMap {
             details: Arc::clone(&self.details),
             parts: Arc::clone(&self.parts),
         };
-        sections.encode(&head, HeadTraits { level, has_extended_names: self.topics.keys().any(TopicName::is_extended) })
+        sections.encode(&head)
     }
 
     /// Encodes the map for a backup or a mirror, without owners, certificates, deduplication windows, details and
     /// parts. Topics with extended names get an alias, which [`ClusterMap::with_supplement`] reverts.
-    ///
-    /// Without `with_access`, the result has no access control state, and a format that feature level 2 can read, so
-    /// all released commands can decode it. With `with_access`, a quota on a count or an extended pattern needs the
-    /// format of level 3, and a password needs the format of level 4.
+    /// Without `with_access`, the result has no access control state.
     pub fn encode_for_export(&self, with_access: bool) -> Bytes {
         let access = if with_access { self.access.without_certificates() } else { Access::default() };
         let (owners, deduplication_windows, details, parts) = Default::default();
         let mut map =
             ClusterMap { access: Arc::new(access), owners, deduplication_windows, details, parts, ..self.clone() };
         map.alias_extended_names();
-        map.encode_for(PASSWORDS_LEVEL)
-    }
-
-    /// The map without passwords, which released commands can't decode.
-    #[must_use]
-    pub fn without_passwords(&self) -> Self {
-        let mut map = self.clone();
-        Arc::make_mut(&mut map.access).remove_passwords(|_| true);
-        map
+        map.encode()
     }
 
     /// The map without keys, grants, quotas, audit events and signing keys. It keeps the access mode, so a permission

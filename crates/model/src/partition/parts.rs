@@ -7,8 +7,8 @@ use crate::limits::CHECKPOINT_BYTES_MAX;
 
 const WHAT: &str = "part of a partition checkpoint";
 
-/// Declares the parts. Tags are never reused. A part that is added after a release needs a new checkpoint format,
-/// because the format decides which replicas can read a checkpoint.
+/// Declares the parts. Tags are never reused. Only a command of a part's feature level may give it another value than
+/// its default, because an older replica can't decode its tag.
 macro_rules! parts {
     ($($(#[$doc:meta])* $tag:literal => $name:ident: $type:ty;)*) => {
         /// All optional parts.
@@ -70,32 +70,4 @@ parts! {
     15 => schedule_details: super::schedules::DetailsBySchedule;
     /// The offsets that the last trims of settled messages have freed, without another removal between those trims.
     16 => unpromised: Option<std::ops::Range<crate::ids::Offset>>;
-}
-
-impl Parts {
-    pub(super) fn is_unused(&self) -> bool {
-        *self == Self::default()
-    }
-
-    /// Whether a part is used that feature level 5 doesn't know.
-    pub(super) fn need_level_6(&self) -> bool {
-        !self.schedule_details.is_empty() || self.unpromised.is_some()
-    }
-
-    /// Whether a part is used that feature level 4 doesn't know.
-    pub(super) fn need_level_5(&self) -> bool {
-        self.jobs != super::jobs::Jobs::default()
-            || self.rewrite_kind.is_some()
-            || self.staged.is_some()
-            || self.trimmed_deletions.is_some()
-            || self.schedules != super::schedules::ScheduleLog::default()
-    }
-
-    /// Whether a part is used that feature level 3 doesn't know.
-    pub(super) fn need_level_4(&self) -> bool {
-        self.gaps != super::gaps::Gaps::default()
-            || self.rewrites != super::rewrite::Rewrites::default()
-            || self.producer_mark.is_some()
-            || self.tier.is_used()
-    }
 }

@@ -10,6 +10,7 @@ use quorate_model::{
 };
 
 use super::*;
+use crate::checkpoint_formats::without_parts;
 
 pub(super) fn attributed(by: &str, adopts: bool, command: &MetaCommand) -> MetaCommand {
     let audited = AuditedCommand::new(String::new(), String::new(), 0, command);
@@ -226,11 +227,10 @@ fn the_formats_of_owners_and_count_quotas_are_stable_and_not_exported_by_default
         let machine = cluster.0.as_meta().unwrap();
         let map = cluster.map();
         for encoded in [machine.checkpoint(), map.encode()] {
-            assert!(encoded[0] == 8 && encoded.ends_with(end), "{encoded:?}");
+            assert!(without_parts(&encoded).ends_with(end), "{encoded:?}");
         }
         assert_eq!(MetaMachine::restore(&machine.checkpoint()).as_ref(), Ok(machine));
         assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
-        assert!(map.encode_for_export(false)[0] <= 7);
         let [plain, whole] = [false, true].map(|access| ClusterMap::decode(&map.encode_for_export(access)).unwrap());
         assert!(plain.access.rules() == 0 && plain.owners.is_empty());
         assert!(whole.access.quotas == map.access.quotas && whole.owners.is_empty());

@@ -77,7 +77,7 @@ fn a_producer_with_an_open_transaction_is_not_evicted() {
     assert_eq!((machine.producer_count(), machine.kafka_producer(0, 1)), (PRODUCERS_PER_PARTITION_MAX, None));
     assert_eq!(apply(&mut machine, in_transaction()), Ok((0, true)));
     let checkpoint = machine.checkpoint();
-    assert_eq!((checkpoint[0], PartitionMachine::restore(HERE, &checkpoint)), (10, Ok(machine)));
+    assert_eq!(PartitionMachine::restore(HERE, &checkpoint), Ok(machine));
 }
 
 #[test]

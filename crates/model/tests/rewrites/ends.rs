@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use quorate_model::level::{ENDS_LEVEL, command_level};
+use quorate_model::level::command_level;
 use quorate_model::partition::import::{ImportStep, Positions};
 use quorate_model::partition::jobs::{BeginRecorded, JobsStep};
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::partition::subscription::{End, EndsStep, Fate, FilterVersion, Position, SkipReason};
 use quorate_model::partition::{Acknowledged, OffsetSet, RouteTransaction, Transaction};
-use quorate_model::{Machine, Offset, PartitionCommand, Reply, SubscriptionId};
+use quorate_model::{Offset, PartitionCommand, Reply, SubscriptionId};
 
 use super::Log;
 
@@ -135,12 +135,11 @@ fn the_formats_of_ends_never_change() {
         step(EndsStep::DropLetters { subscription: ARCHIVE, next: 1 }),
         step(EndsStep::DropErrors(set(0..1))),
     ] {
-        assert_eq!(command_level(&command.encode()), ENDS_LEVEL);
+        assert_eq!(command_level(&command.encode()), 6);
         assert_eq!(log.apply(&command), Reply::CleanedUp(true));
         lines.push(command.encode());
     }
     route(&mut log, 2, Some("refused"), false);
-    assert_eq!(Machine::Partition(log.0.clone()).level(), ENDS_LEVEL);
 
     // Released commands decode the exported positions, so nothing may be lost in their encoding.
     let positions = log.0.positions();

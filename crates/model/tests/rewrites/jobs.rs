@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use quorate_model::level::{JOBS_LEVEL, command_level};
+use quorate_model::level::command_level;
 use quorate_model::meta::Level5Settings;
 use quorate_model::meta::cleanup::CleanupChange;
 use quorate_model::meta::deduplication::TopicCommand;
@@ -14,8 +14,8 @@ use quorate_model::partition::import::{ImportStep, JobPositions, Positions};
 use quorate_model::partition::jobs::{BeginRecorded, JobsStep};
 use quorate_model::partition::rewrite::{CleanupStep, Purpose};
 use quorate_model::{
-    ClusterMap, Command, Machine, MetaCommand, MetaMachine, NewTopic, NodeCommand, NodeId, NodeInfo, Offset,
-    PartitionCommand, Retention, SubscriptionId, TopicId, TopicName,
+    ClusterMap, Command, MetaCommand, MetaMachine, NewTopic, NodeCommand, NodeId, NodeInfo, Offset, PartitionCommand,
+    Retention, SubscriptionId, TopicId, TopicName,
 };
 
 use super::{Log, copy};
@@ -89,11 +89,10 @@ fn the_formats_of_handled_messages_never_change() {
         step(JobsStep::Confirm(set(1..2))),
         step(JobsStep::Record(false)),
     ] {
-        assert_eq!(command_level(&command.encode()), JOBS_LEVEL);
+        assert_eq!(command_level(&command.encode()), 5);
         log.apply(&command);
         lines.push(command.encode());
     }
-    assert_eq!(Machine::Partition(log.0.clone()).level(), JOBS_LEVEL);
     let mut positions = log.0.positions();
     assert_eq!(Positions::decode(&positions.encode()).as_ref(), Ok(&positions));
     lines.extend([log.0.checkpoint(), positions.encode()]);
@@ -111,7 +110,7 @@ fn the_formats_of_the_setting_for_unhandled_jobs_never_change() {
     let client_address = "a:1".to_owned();
     let peer_address = "a:2".to_owned();
     let zone = String::new();
-    let info = NodeInfo { client_address, peer_address, store_id: 1, zone, level: JOBS_LEVEL };
+    let info = NodeInfo { client_address, peer_address, store_id: 1, zone, level: 5 };
     let queue = TopicCommand::Create(NewTopic {
         time_ms: 0,
         request_id: String::new(),
@@ -128,7 +127,7 @@ fn the_formats_of_the_setting_for_unhandled_jobs_never_change() {
         ImportCommand::Change(TopicId::new(1), ImportChange::CleanupWithUnhandled(change, None, Unhandled::Drop));
     let mut lines =
         Vec::from([create.clone(), MetaCommand::Import(Box::new(import))].map(|it| Command::Meta(it).encode()));
-    assert!(lines.iter().all(|command| command_level(command) == JOBS_LEVEL));
+    assert!(lines.iter().all(|command| command_level(command) == 5));
 
     let mut machine = MetaMachine::new();
     machine.apply(MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1), info }));

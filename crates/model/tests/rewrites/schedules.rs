@@ -1,6 +1,6 @@
 //! The progress of schedules and the outcomes of messages in a partition, and their formats.
 
-use quorate_model::level::{OUTCOMES_LEVEL, SCHEDULES_LEVEL, command_level};
+use quorate_model::level::command_level;
 use quorate_model::partition::OffsetSet;
 use quorate_model::partition::import::{ImportStep, Positions};
 use quorate_model::partition::schedules::{
@@ -8,7 +8,7 @@ use quorate_model::partition::schedules::{
 };
 use quorate_model::partition::subscription::{Accounting, End, Exclusions, Fate, Position, Settlement, SkipReason};
 use quorate_model::partition::trace::Notes;
-use quorate_model::{Machine, Offset, PartitionCommand, PartitionMachine, Reply, SubscriptionId};
+use quorate_model::{Offset, PartitionCommand, PartitionMachine, Reply, SubscriptionId};
 
 use super::{Log, record};
 
@@ -86,10 +86,9 @@ fn a_cancelled_message_stays_settled_after_a_seek() {
 fn the_formats_of_progress_and_outcomes_never_change() {
     let mut log = subscribed();
     let mut lines = Vec::new();
-    for (command, level) in [(occurrence(0, 9), SCHEDULES_LEVEL), (cancel(&[1]), OUTCOMES_LEVEL)] {
-        assert_eq!((command_level(&command.encode()), level), (5, 5));
+    for command in [occurrence(0, 9), cancel(&[1])] {
+        assert_eq!(command_level(&command.encode()), 5);
         log.apply(&command);
-        assert_eq!(Machine::Partition(log.0.clone()).level(), level);
         lines.extend([command.encode(), log.0.checkpoint(), log.0.positions().encode()]);
     }
     insta::assert_snapshot!(lines.iter().map(|bytes| format!("{bytes:x}")).collect::<Vec<_>>().join("\n"));
@@ -113,7 +112,6 @@ fn progress_details_stay_until_their_schedule_is_deleted_or_created_again() {
 fn the_formats_of_a_schedules_progress_details_have_level_6_and_never_change() {
     let mut log = Log::new();
     log.apply(&occurrence_with_details());
-    assert_eq!(Machine::Partition(log.0.clone()).level(), 6);
 
     let exported = log.0.positions().encode();
     let mut positions = Positions { end: Offset::ZERO, ..Positions::decode(&exported).unwrap() };

@@ -90,7 +90,6 @@ fn the_formats_of_the_tier_and_of_zones_never_change() {
         [[set(0, 0..3), purge(3)], others.map(CleanupStep::Tier)].concat().into_iter().map(PartitionCommand::Cleanup)
     {
         assert_eq!(log.apply(&command), Reply::CleanedUp(true));
-        assert_eq!(Machine::Partition(log.0.clone()).level(), 4);
         lines.push(command.encode());
     }
     let zones = ZonesChange { leader_zone: Some("a".to_owned()), kafka_reads_in_zone: Some(true) };

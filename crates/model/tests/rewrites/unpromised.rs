@@ -1,10 +1,10 @@
 //! The losses of a subscription that begins after a trim has passed its start offset.
 
-use quorate_model::level::{ENDS_LEVEL, command_level};
+use quorate_model::level::command_level;
 use quorate_model::partition::jobs::BeginRecorded;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::partition::subscription::Accounting;
-use quorate_model::{Machine, Offset, PartitionCommand, SubscriptionId};
+use quorate_model::{Offset, PartitionCommand, SubscriptionId};
 
 use super::{Log, record};
 
@@ -79,7 +79,6 @@ fn a_trim_of_an_earlier_feature_level_still_counts_as_a_loss() {
     assert!(!log.accepts(CleanupStep::TrimUnpromised { offset: Offset::new(3), seeks: 1 }), "a trim ignores a seek");
     assert!(log.accepts(CleanupStep::TrimSettled { offset: Offset::new(3), seeks: 0 }));
     assert_eq!(lost_from(&log, 0), 3);
-    assert!(Machine::Partition(log.0).level() < ENDS_LEVEL);
 }
 
 #[test]
@@ -88,7 +87,6 @@ fn the_formats_of_unpromised_messages_never_change() {
     let command = PartitionCommand::Cleanup(free(3));
     log.apply(&command);
 
-    assert_eq!(command_level(&command.encode()), ENDS_LEVEL);
-    assert_eq!(Machine::Partition(log.0.clone()).level(), ENDS_LEVEL);
+    assert_eq!(command_level(&command.encode()), 6);
     insta::assert_snapshot!(format!("{:x}\n{:x}", command.encode(), log.0.checkpoint()));
 }

@@ -13,7 +13,7 @@ use crate::codec::{self, CodecError};
 use crate::command::MetaCommand;
 use crate::controls::{ControlsChange, DeliveryControls};
 use crate::ids::{NodeId, SubscriptionId, TopicId};
-use crate::level::PARTITIONS_TIME_LEVEL;
+use crate::legacy::PARTITIONS_TIME_LEVEL;
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::meta::caller_limits::SharedLimit;
 use crate::meta::catalog::{CatalogCommand, ResourceChange};
@@ -117,10 +117,6 @@ impl Details {
             return Ok(Self::default());
         }
         codec::decode("delivery controls", EXPORT_VERSION, CHECKPOINT_BYTES_MAX, bytes).map(Self::of)
-    }
-
-    pub(in crate::meta) fn is_empty(&self) -> bool {
-        *self == Self::default()
     }
 
     fn controls_of(&self, subscription: SubscriptionId) -> &DeliveryControls {

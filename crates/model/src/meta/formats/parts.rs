@@ -100,10 +100,10 @@ parts! {
     8 => saga_steps: SharedMap<TopicId, SagaSteps>, Statistics;
     /// How the cluster uses its zones.
     9 => zones: Zones, Nodes;
-    /// Whether every caller who may export the metadata also gets the signing keys and URL queries of push
-    /// subscriptions, as below feature level 4.
+    /// Whether 0.5.0 exports the push secrets to every caller who may export the metadata. Later versions never do.
     10 => exports_push_secrets: bool, Nodes;
     /// The mirrored subscriptions that have a push secret here, although the source hides its secret from the mirror.
+    /// Only 0.5.0 reads this.
     11 => unseen_push_secrets: BTreeSet<SubscriptionId>, Statistics;
     /// What topics do with the jobs that no subscription takes.
     12 => unhandled: crate::meta::unhandled::UnhandledByTopic, Topics;

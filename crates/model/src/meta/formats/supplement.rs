@@ -1,7 +1,6 @@
 //! [`MapSupplement`]: the settings that backups and mirrors carry beside the exported cluster map.
 //!
-//! In this file, a *command* is a run of the command line, such as `quorate backup` or `quorate mirror`. Those of
-//! earlier releases must still be able to decode the map that a newer cluster exports.
+//! Each release added its settings in a form of its own. Together, these are the format of backups.
 
 use std::sync::Arc;
 
@@ -9,7 +8,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
-use crate::level::SETTINGS_LEVEL;
 use crate::limits::{CHECKPOINT_BYTES_MAX, DEDUPLICATION_MS};
 use crate::meta::cleanup::{Cleanup, CleanupByTopic};
 use crate::meta::deduplication::DeduplicationWindows;
@@ -23,7 +21,7 @@ use crate::meta::share_groups::ShareGroups;
 use crate::meta::unhandled::UnhandledByTopic;
 use crate::meta::{ClusterMap, ExportedOwners, TopicSettings};
 
-/// The settings that [`ClusterMap::encode_for_export`] leaves out, so that released commands can decode the map.
+/// The settings that [`ClusterMap::encode_for_export`] leaves out.
 #[derive(Clone, Debug)]
 pub struct MapSupplement {
     /// The deduplication windows that differ from the default.
@@ -36,7 +34,7 @@ pub struct MapSupplement {
     pub subscription_settings: SettingsBySubscription,
     /// The queue and compaction settings.
     pub cleanup: CleanupByTopic,
-    /// The settings of feature level 5. They are left out of the fields above, so that older commands can decode those.
+    /// The settings of feature level 5. They are left out of the fields above.
     pub level_5: Level5Settings,
     /// The settings of feature level 6 and higher.
     pub later: LaterSettings,
@@ -86,7 +84,7 @@ pub fn encode_owners(owners: &ExportedOwners) -> Bytes {
     codec::encode(OWNERS_VERSION, owners)
 }
 
-/// Decodes the result of [`encode_owners`]. Returns `None` for empty bytes, which a node of an older version sends.
+/// Decodes the result of [`encode_owners`]. Returns `None` for empty bytes, as in a backup of 0.1.0.
 pub fn decode_owners(bytes: &[u8]) -> Result<Option<ExportedOwners>, CodecError> {
     (!bytes.is_empty()).then(|| codec::decode("owners", OWNERS_VERSION, CHECKPOINT_BYTES_MAX, bytes)).transpose()
 }
@@ -119,13 +117,11 @@ impl ClusterMap {
         }
         let kafka_topics = KafkaTopics { names: self.extended_names(), settings };
 
-        // Older commands can decode only the numbered settings of feature level 4, so the newer ones are exported
-        // apart.
-        let mut released = SettingsBySubscription::new();
-        let mut newer = SettingsBySubscription::new();
+        let mut subscription_settings = SettingsBySubscription::new();
+        let mut of_level_5 = SettingsBySubscription::new();
         for (id, settings) in &self.parts.subscription_settings {
             for (setting, value) in settings {
-                let all = if setting.level() <= SETTINGS_LEVEL { &mut released } else { &mut newer };
+                let all = if setting.is_of_level_5() { &mut of_level_5 } else { &mut subscription_settings };
                 all.get_or_default(id).insert(*setting, *value);
             }
         }
@@ -136,10 +132,10 @@ impl ClusterMap {
             deduplication_windows,
             delivery_controls: self.details.to_controls(),
             kafka_topics,
-            subscription_settings: released,
+            subscription_settings,
             cleanup: self.parts.cleanup.clone(),
             level_5: Level5Settings {
-                subscriptions: newer,
+                subscriptions: of_level_5,
                 unhandled: self.parts.unhandled.clone(),
                 share_groups: self.parts.share_groups.clone(),
                 schedules,

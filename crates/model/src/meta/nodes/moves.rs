@@ -1,7 +1,7 @@
 //! Applies commands that move replicas.
 
 use crate::ids::{GroupId, NodeId, ReplicaId};
-use crate::level::UNPINNING_LEVEL;
+use crate::legacy::UNPINNING_LEVEL;
 use crate::limits::MOVES_MAX;
 use crate::meta::{ClusterRejected, MetaMachine, MetaReply, Move, PartitionState, Replica, ReplicaCommand};
 use crate::sabotage::{Bug, is_planted};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::level::PARTS_LEVEL;
+use crate::legacy::ZONE_NAME_LEVEL;
 use crate::meta::kafka_settings::refused;
 use crate::meta::kafka_settings::table::quoted;
 use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply};
@@ -30,13 +30,6 @@ pub(in crate::meta) enum LeaderZone {
 }
 
 impl LeaderZone {
-    pub(in crate::meta) fn hash(&self) -> u64 {
-        match self {
-            Self::Name(name) => xxh3_64(name.as_bytes()),
-            Self::Hash(hash) => *hash,
-        }
-    }
-
     fn is(&self, zone: &str) -> bool {
         match self {
             Self::Name(name) => name == zone,
@@ -127,7 +120,7 @@ impl MetaMachine {
     pub(in crate::meta) fn name_leader_zone(&mut self) {
         let Some(hashed @ LeaderZone::Hash(_)) = &self.parts.zones.leader_zone else { return };
         let node = self.nodes.known.values().find(|info| hashed.is(&info.zone));
-        if let Some(info) = node.filter(|_| self.nodes.level >= PARTS_LEVEL) {
+        if let Some(info) = node.filter(|_| self.nodes.level >= ZONE_NAME_LEVEL) {
             Arc::make_mut(&mut self.parts).zones.leader_zone = Some(LeaderZone::Name(info.zone.clone()));
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{Schedule, ScheduleChange, Timing};
-use crate::level::SCHEDULE_DETAILS_LEVEL;
+use crate::legacy::SCHEDULE_DETAILS_LEVEL;
 use crate::meta::maps::SharedMap;
 use crate::meta::{ClusterMap, MetaMachine};
 use crate::names::ScheduleName;

@@ -11,7 +11,6 @@ use crate::codec::{self, CodecError};
 use crate::command::MetaCommand;
 use crate::controls::{ControlsChange, within};
 use crate::ids::{SubscriptionId, TopicId};
-use crate::level::{JOBS_LEVEL, SETTINGS_LEVEL};
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::meta::details::{ControlsCommand, SubscriptionCommand};
 use crate::meta::maps::SharedMap;
@@ -92,11 +91,11 @@ pub struct SettingsCommand {
 }
 
 impl Setting {
-    /// The feature level that introduced the setting.
-    pub fn level(self) -> u32 {
+    /// Whether the setting came with feature level 5, whose commands and exports store it apart from the earlier ones.
+    pub(crate) fn is_of_level_5(self) -> bool {
         match self {
-            Self::MaxDeliveriesPerSecond | Self::SkipUnhealthy | Self::MaxBacklogAgeMs => SETTINGS_LEVEL,
-            Self::TakesUnhandled | Self::RetriesSteps => JOBS_LEVEL,
+            Self::MaxDeliveriesPerSecond | Self::SkipUnhealthy | Self::MaxBacklogAgeMs => false,
+            Self::TakesUnhandled | Self::RetriesSteps => true,
         }
     }
 

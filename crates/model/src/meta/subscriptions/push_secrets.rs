@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::access::{AccessMode, Caller, Permission};
-use crate::controls::{DeliveryControls, Push};
+use crate::controls::DeliveryControls;
 use crate::ids::SubscriptionId;
-use crate::level::{FIRST_LEVEL, PUSH_SECRETS_HIDDEN_LEVEL, PUSH_SECRETS_LEVEL};
-use crate::meta::{ClusterMap, MetaMachine, MetaReply, SubscriptionInfo};
+use crate::legacy::{PUSH_SECRETS_HIDDEN_LEVEL, PUSH_SECRETS_LEVEL};
+use crate::level::FIRST_LEVEL;
+use crate::meta::{MetaMachine, MetaReply};
 
 impl DeliveryControls {
     /// Removes the push secrets, and returns whether there were any. If so, it also pauses the subscription: the
@@ -20,50 +20,19 @@ impl DeliveryControls {
     }
 
     /// Copies the push secrets from `present` if these controls look like the result of [`Self::hide_push_secrets`].
-    /// Returns whether any secret was copied.
-    pub fn keep_push_secrets_of(&mut self, present: &Self) -> bool {
-        let Some((push, present)) = self.push.as_mut().zip(present.push.as_ref()) else { return false };
-        let is_hidden = self.paused && push.key.is_none() && push.url == present.url_without_query();
-        if is_hidden {
+    pub fn keep_push_secrets_of(&mut self, present: &Self) {
+        let Some((push, present)) = self.push.as_mut().zip(present.push.as_ref()) else { return };
+        if self.paused && push.key.is_none() && push.url == present.url_without_query() {
             push.url.clone_from(&present.url);
             push.key.clone_from(&present.key);
         }
-        is_hidden && present.has_secret()
     }
 }
 
-impl ClusterMap {
-    /// Whether an export contains all push secrets, even of subscriptions that its caller may not update.
-    pub fn exports_push_secrets(&self) -> bool {
-        self.level < PUSH_SECRETS_HIDDEN_LEVEL || self.parts.exports_push_secrets
-    }
-
-    /// Whether a mirrored subscription has a push secret that its mirror can't see at the source.
-    pub fn has_unseen_push_secret(&self, subscription: &SubscriptionInfo) -> bool {
-        self.is_importing(subscription.topic) && self.parts.unseen_push_secrets.contains(&subscription.id)
-    }
-
-    /// The callers who get a push secret only because of [`ClusterMap::exports_push_secrets`].
-    pub fn push_secret_exporters(&self) -> Vec<&Caller> {
-        if !self.exports_push_secrets() || self.access.mode != AccessMode::Closed {
-            return Vec::new();
-        }
-        let has_secret = |it: &&Arc<SubscriptionInfo>| self.controls(it.id).push.as_ref().is_some_and(Push::has_secret);
-        let with_secret = Vec::from_iter(self.subscriptions.values().filter(has_secret));
-        let may = |caller: &Caller, permission, name: &str| self.access.allows(caller, permission, name).is_some();
-        let callers = self.access.grants.keys().filter(|caller| self.access.is_known(caller));
-        callers
-            .filter(|caller| may(caller, Permission::ClusterGet, "") && may(caller, Permission::TopicsRead, ""))
-            .filter(|caller| {
-                with_secret.iter().any(|it| !may(caller, Permission::SubscriptionsUpdate, it.name.as_str()))
-            })
-            .collect()
-    }
-}
-
+// Nothing reads the state that these methods keep. They remain so that replicas of 0.5.0 compute the same map versions.
 impl MetaMachine {
-    /// Keeps exporting all push secrets if the cluster's feature level has just risen from `before` past
-    /// [`PUSH_SECRETS_HIDDEN_LEVEL`] without stopping there. Its backups would otherwise lose the secrets unnoticed.
+    /// Sets the flag if the cluster's feature level has just risen from `before` past [`PUSH_SECRETS_HIDDEN_LEVEL`]
+    /// without stopping there.
     pub(in crate::meta) fn keep_exporting_push_secrets(&mut self, before: u32) {
         if (FIRST_LEVEL..PUSH_SECRETS_HIDDEN_LEVEL).contains(&before) && self.nodes.level >= PUSH_SECRETS_LEVEL {
             Arc::make_mut(&mut self.parts).exports_push_secrets = true;

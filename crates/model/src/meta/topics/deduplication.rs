@@ -7,7 +7,6 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::TopicId;
-use crate::level::DEDUPLICATION_WINDOW_LEVEL;
 use crate::limits::{DEDUPLICATION_MS, DEDUPLICATION_MS_MAX, DEDUPLICATION_MS_MIN};
 use crate::meta::topic_options::TopicOptions;
 use crate::meta::{ClusterMap, MetaMachine, MetaRejected, MetaReply, NewTopic, TopicChange};
@@ -44,8 +43,7 @@ impl ClusterMap {
 
     /// The rules by which the leaders of a topic deduplicate messages.
     pub fn deduplication(&self, topic: TopicId) -> Deduplication {
-        let is_per_key = self.writable_level() >= DEDUPLICATION_WINDOW_LEVEL;
-        Deduplication { window_ms: self.deduplication_window_ms(topic), is_per_key }
+        Deduplication { window_ms: self.deduplication_window_ms(topic) }
     }
 }
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use super::CLUSTER_BITS;
 use crate::ids::TopicId;
-use crate::level::EPOCH_BASES_LEVEL;
 use crate::meta::ClusterMap;
 
 /// The time from which bases count, in ms since 1970: the start of 2026.
@@ -37,20 +36,15 @@ fn base_of_number(topic: TopicId) -> u32 {
 impl ClusterMap {
     /// The epoch of a partition's leader for Kafka's clients.
     pub fn leader_epoch(&self, topic: TopicId, term: u64) -> i32 {
-        let mut base = self.parts.leader_epoch_bases.get(&topic).copied().unwrap_or(0);
-        if self.level >= EPOCH_BASES_LEVEL {
-            let created = self.topic_by_id(topic).map_or(0, |topic| base_at(topic.created_ms));
-            base = base.max(created.into()) + u64::from(base_of_number(topic));
-        }
+        let of_copy = self.parts.leader_epoch_bases.get(&topic).copied().unwrap_or(0);
+        let created = self.topic_by_id(topic).map_or(0, |topic| base_at(topic.created_ms));
+        let base = of_copy.max(created.into()) + u64::from(base_of_number(topic));
         i32::try_from(base.saturating_add(term)).unwrap_or(i32::MAX)
     }
 
-    /// The base to store for a copy that is opened in this cluster now, so that its epochs exceed its original's.
-    pub fn leader_epoch_base_of_copy(&self, topic: TopicId, now_ms: u64) -> u32 {
-        // Below this feature level, `leader_epoch` doesn't add the part from the topic's number. The source cluster may
-        // have added it, so it goes into the stored base.
-        let number = if self.writable_level() < EPOCH_BASES_LEVEL { base_of_number(topic) } else { 0 };
-        base_at(now_ms) + EPOCHS_PER_COPY + number
+    /// The base to store for a copy that is opened now, so that its epochs exceed its original's.
+    pub fn leader_epoch_base_of_copy(now_ms: u64) -> u32 {
+        base_at(now_ms) + EPOCHS_PER_COPY
     }
 }
 

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::level::{CLEANUP_LEVEL, DEDUPLICATION_WINDOW_LEVEL, JOBS_LEVEL, TOPIC_OPTIONS_LEVEL};
 use crate::meta::catalog::ResourceChange;
 use crate::meta::cleanup::{Cleanup, CleanupChange};
 use crate::meta::import::ImportChange;
@@ -142,18 +141,17 @@ impl TopicSettingsChange {
         )
     }
 
-    /// The next step that applies the change to an imported topic. Settings above the cluster's feature `level` are
-    /// left out: a target that is being upgraded still gets the messages, and a mirror sets them afterwards.
-    pub fn next_import(self, name: &TopicName, level: u32) -> Option<ImportChange> {
+    /// The next step that applies the change to an imported topic.
+    pub fn next_import(self, name: &TopicName) -> Option<ImportChange> {
         let (change, TopicOptions { window_ms, partitioner: _, kafka, cleanup }) = self.into_stored(name.clone());
-        let window = window_ms.filter(|_| level >= DEDUPLICATION_WINDOW_LEVEL).map(ImportChange::DeduplicationWindow);
+        let window = window_ms.map(ImportChange::DeduplicationWindow);
         // A keyed topic may get `cleanup.policy=compact` only together with its cleanup settings, so that it becomes a
         // key-value store in one command.
-        let cleanup = cleanup.filter(|_| level >= CLEANUP_LEVEL).map(|mut it| match it.unhandled.take() {
-            Some(unhandled) if level >= JOBS_LEVEL => ImportChange::CleanupWithUnhandled(it, kafka.clone(), unhandled),
-            _ => ImportChange::Cleanup(it, kafka.clone()),
+        let cleanup = cleanup.map(|mut it| match it.unhandled.take() {
+            Some(unhandled) => ImportChange::CleanupWithUnhandled(it, kafka.clone(), unhandled),
+            None => ImportChange::Cleanup(it, kafka.clone()),
         });
-        let kafka = kafka.filter(|_| level >= TOPIC_OPTIONS_LEVEL).map(ImportChange::KafkaSettings);
+        let kafka = kafka.map(ImportChange::KafkaSettings);
         let others = Some(change).filter(|it| *it != TopicChange::new(name.clone())).map(ResourceChange::UpdateTopic);
         // Kafka's settings are imported before the retention, because their cleanup policy may forbid a retention
         // limit.
@@ -220,13 +218,5 @@ mod tests {
             "partitions, replication_factor, retention, max_message_bytes, labels, deduplication_window 5000 ms, \
              Kafka settings [a=b], queue true"
         );
-    }
-
-    #[test]
-    fn an_import_leaves_out_the_settings_above_the_level_of_its_target() {
-        let next = |change: TopicSettingsChange, level| change.next_import(&TopicName::audit(), level);
-        assert_eq!(next(everything(), 3), Some(ImportChange::DeduplicationWindow(5_000)));
-        assert!(matches!(next(everything(), 2), Some(ImportChange::Resource(_))));
-        assert_eq!(next(TopicSettingsChange { kafka: everything().kafka, ..TopicSettingsChange::default() }, 2), None);
     }
 }

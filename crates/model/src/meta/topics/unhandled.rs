@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::is_redrive;
 use crate::ids::{SubscriptionId, TopicId};
-use crate::level::{ENDS_LEVEL, JOBS_LEVEL};
 use crate::meta::cleanup::{Cleanup, QUEUE_ACKNOWLEDGED_MS};
 use crate::meta::maps::SharedMap;
 use crate::meta::numbered::Setting;
@@ -58,7 +57,7 @@ impl FromStr for Unhandled {
 }
 
 impl Cleanup {
-    /// Like [`ClusterMap::reports_abandoned`], but whatever the cluster's feature level is.
+    /// See [`ClusterMap::reports_abandoned`].
     pub fn reports_abandoned(self) -> bool {
         self.is_queue && self.unhandled != Unhandled::Drop
     }
@@ -92,7 +91,7 @@ impl ClusterMap {
     /// Whether the jobs that a deleted subscription of this topic leaves unfinished are reported, even if another
     /// consumer has handled them.
     pub fn reports_abandoned(&self, topic: TopicId) -> bool {
-        self.cleanup(topic).reports_abandoned() && self.writable_level() >= ENDS_LEVEL
+        self.cleanup(topic).reports_abandoned()
     }
 
     /// The topics whose partitions record which messages were handled: queues, and the dead-letter topics of their
@@ -101,12 +100,12 @@ impl ClusterMap {
         let queues = || self.parts.cleanup.iter().filter(|(_, cleanup)| cleanup.is_queue).map(|(id, _)| *id);
         let subscriptions = queues().flat_map(|queue| self.subscriptions_of(queue));
         let dead_letters = subscriptions.filter_map(|it| Some(it.dead_letter.as_ref()?.topic));
-        queues().chain(dead_letters).filter(|_| self.writable_level() >= JOBS_LEVEL)
+        queues().chain(dead_letters)
     }
 
     /// Whether a subscription of this topic that names no start gets the unhandled jobs.
     pub fn starts_at_unhandled(&self, topic: TopicId) -> bool {
-        self.cleanup(topic).is_queue && self.writable_level() >= JOBS_LEVEL
+        self.cleanup(topic).is_queue
     }
 
     /// Whether only a partition's leader may begin this subscription, because it must first know the unhandled jobs.

@@ -38,15 +38,11 @@ pub(super) fn keyed_deduplication_key(id: u128, ordering_key: &[u8]) -> u128 {
 pub struct Deduplication {
     /// For how long after a message another one with its id is a duplicate.
     pub window_ms: u64,
-    /// Whether new ids are remembered per ordering key. This needs feature level 3, because an older leader wouldn't
-    /// find such ids.
-    pub is_per_key: bool,
 }
 
 impl Default for Deduplication {
-    /// The rules of feature level 2.
     fn default() -> Self {
-        Self { window_ms: DEDUPLICATION_MS, is_per_key: false }
+        Self { window_ms: DEDUPLICATION_MS }
     }
 }
 

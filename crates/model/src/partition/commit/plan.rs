@@ -60,8 +60,6 @@ pub struct Lookup {
     pub deduplication: Deduplication,
     /// The deleted topics among the destinations of the half messages that the requests publish.
     pub deleted_topics: BTreeSet<TopicId>,
-    /// Whether the cluster's feature level allows [`GroupCommit::outputs`].
-    pub records_outputs: bool,
 }
 
 /// A group commit under construction. Cheap enough to build under the state machine's lock, because [`Plan::finish`]
@@ -180,13 +178,13 @@ impl Plan {
         Ok(Verdict::Accepted(Vec::new()))
     }
 
-    /// Accepts the messages of a publish, except the duplicates. A deduplication id is remembered under a hash: of the
-    /// id alone at feature level 2, and of the id with the ordering key from level 3 on. This looks for both hashes,
-    /// because a retry may span that upgrade, and a new leader may not know of the upgrade yet.
+    /// Accepts the messages of a publish, except the duplicates. A deduplication id is remembered under the hash of the
+    /// id with the ordering key. This also looks for the hash of the id alone, which 0.1.0 stored, because a retry may
+    /// span the upgrade.
     fn publish(&mut self, ids: &[Option<u128>], keyed_ids: &[Option<u128>], batch: &Payload) -> Verdict {
-        let Deduplication { window_ms, is_per_key } = self.known.deduplication;
+        let Deduplication { window_ms } = self.known.deduplication;
         // The hash without the ordering key also matches messages of other keys. So it counts only for the default
-        // window, which is all that feature level 2 promised.
+        // window, which is all that 0.1.0 promised.
         let unkeyed_ms = window_ms.min(DEDUPLICATION_MS);
         let mut places = Vec::with_capacity(ids.len());
         let mut duplicates = BTreeSet::new();
@@ -198,8 +196,7 @@ impl Plan {
                 places.push(original);
                 continue;
             }
-            let remembered = if is_per_key { keyed } else { *id };
-            self.messages.extend(remembered.map(|id| (id, self.here.count)));
+            self.messages.extend(keyed.map(|id| (id, self.here.count)));
             places.push(MessageLocation::Here(self.here.count));
             self.here.count += 1;
         }
@@ -296,7 +293,7 @@ impl Plan {
             None => MessageLocation::Here(position),
         });
         let verdict = Verdict::Accepted(locations.collect());
-        if acknowledged.is_some() && self.known.records_outputs {
+        if acknowledged.is_some() {
             self.entry.outputs.push(outputs);
         }
         Ok(verdict)

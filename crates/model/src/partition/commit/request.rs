@@ -24,8 +24,7 @@ pub enum Request {
         ids: Vec<Option<u128>>,
         /// The messages.
         batch: Payload,
-        /// Each of `ids`, combined with its message's ordering key. Derived by the receiver, because a node of feature
-        /// level 2 wouldn't send them.
+        /// Each of `ids`, combined with its message's ordering key. The receiver derives these.
         #[serde(skip)]
         keyed_ids: Vec<Option<u128>>,
     },

@@ -82,7 +82,7 @@ impl SubscriptionSnapshot {
     }
 
     /// Gives each partition with a delayed lane a list of skipped messages, if only an empty one. A seek then uses the
-    /// command of [`SNAPSHOT_SKIPS_LEVEL`](crate::level::SNAPSHOT_SKIPS_LEVEL), which also restores the settled
+    /// command of feature level 6, which also restores the settled
     /// messages that aren't due yet.
     pub fn keep_unreleased(&mut self) {
         for partition in self.partitions.values_mut().filter(|it| it.lanes.keys().any(|lane| lane.delayed)) {
@@ -270,7 +270,7 @@ impl SubscriptionState {
     }
 
     /// Like [`SubscriptionState::snapshot`], with the list of the skipped messages unless it is too large. Only nodes
-    /// that know [`SNAPSHOT_SKIPS_LEVEL`](crate::level::SNAPSHOT_SKIPS_LEVEL) can read the result.
+    /// that know feature level 6 can read the result.
     pub fn snapshot_with_skips(&self) -> Snapshot {
         let skipped = self.skipped.clone().filter(|it| it.encoded_bytes() <= SKIPS_BYTES_MAX);
         Snapshot { skipped, ..self.snapshot() }

@@ -1,10 +1,8 @@
-//! A deduplication id counts per ordering key, within the topic's window, and across the upgrade to feature level 3.
+//! A deduplication id counts per ordering key, within the topic's window, and across the upgrade from 0.1.0.
 
 use quorate_model::level::command_level;
 
 use super::*;
-
-const PER_KEY: Deduplication = Deduplication { window_ms: DEDUPLICATION_MS, is_per_key: true };
 
 /// Messages with the id 1 and these ordering keys, as a leader receives them from another node.
 fn with_keys(keys: &[&str]) -> Request {
@@ -15,7 +13,7 @@ fn with_keys(keys: &[&str]) -> Request {
 
 #[test]
 fn one_id_is_stored_once_for_each_ordering_key() {
-    let mut leader = Leader { deduplication: PER_KEY, ..Leader::new() };
+    let mut leader = Leader::new();
     leader.one(with_keys(&["", "a", "b", "a", ""]));
     leader.commit(&[with_keys(&["b", "c"]), with_keys(&["c", "", "d"])]);
     assert_eq!(leader.log, ["", "a", "b", "c", "d"]);
@@ -24,16 +22,15 @@ fn one_id_is_stored_once_for_each_ordering_key() {
 #[test]
 fn a_retry_across_the_upgrade_is_stored_once() {
     let mut leader = Leader::new();
-    leader.one(with_keys(&["a"]));
-    leader.deduplication = Deduplication { window_ms: 6 * DEDUPLICATION_MS, is_per_key: true };
+    let entry = leader.plan(&[with_keys(&["a"])]).0.unwrap();
+    // 0.1.0 stored the id without its ordering key.
+    leader.apply(GroupCommit { messages: vec![(1, 0)], ..entry }).unwrap();
+
+    leader.deduplication = Deduplication { window_ms: 6 * DEDUPLICATION_MS };
     leader.now_ms += DEDUPLICATION_MS - 1;
     assert_eq!(leader.one(with_keys(&["a"])), Verdict::Accepted(vec![MessageLocation::Duplicate(Offset::new(10))]));
-    // Feature level 2 stored the id without its ordering key. Such an id matches every key, so the longer window
-    // doesn't apply to it.
+    // Such an id matches every key, so the longer window doesn't apply to it.
     leader.now_ms += 1;
-    leader.one(with_keys(&["b"]));
-    // The next leader doesn't know of the upgrade yet.
-    leader.deduplication = Deduplication::default();
     leader.one(with_keys(&["b"]));
     assert_eq!(leader.log, ["a", "b"]);
 }
@@ -42,7 +39,7 @@ fn a_retry_across_the_upgrade_is_stored_once() {
 fn a_deduplication_id_is_remembered_for_exactly_its_window_however_many_ids_follow() {
     let many = TRANSACTIONS_REMEMBERED as u128;
     for window_ms in [1_000, 5 * DEDUPLICATION_MS] {
-        let mut leader = Leader { deduplication: Deduplication { window_ms, ..PER_KEY }, ..Leader::new() };
+        let mut leader = Leader { deduplication: Deduplication { window_ms }, ..Leader::new() };
         leader.one(with_keys(&["a"]));
         for step in 1..=4 {
             leader.now_ms += window_ms / 5;
@@ -57,7 +54,7 @@ fn a_deduplication_id_is_remembered_for_exactly_its_window_however_many_ids_foll
 
 #[test]
 fn a_short_window_does_not_apply_to_transaction_ids() {
-    let mut leader = Leader { deduplication: Deduplication { window_ms: 1_000, ..PER_KEY }, ..Leader::new() };
+    let mut leader = Leader { deduplication: Deduplication { window_ms: 1_000 }, ..Leader::new() };
     leader.one(transaction(1, None, &[PRIMARY]));
     leader.now_ms += DEDUPLICATION_MS - 1;
     assert_eq!(leader.one(transaction(1, None, &[PRIMARY])), Verdict::Repeated);

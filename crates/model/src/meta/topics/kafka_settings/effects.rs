@@ -9,7 +9,6 @@ use super::{
     KEEP_SOURCE_PARTITION, KafkaSettings, MAX_MESSAGE_BYTES, OWN_FIELDS, RECORD_LIMITS, TIMESTAMP_LIMITS,
     TIMESTAMP_TYPE,
 };
-use crate::level::KAFKA_LIMITS_LEVEL;
 use crate::limits::MESSAGE_BYTES_CAP;
 use crate::meta::cleanup::{DIRTY_RATIO, MAX_LAG_MS, MIN_LAG_MS, SEGMENT_BYTES, SEGMENT_MS, TOMBSTONE_MS};
 use crate::{ClusterMap, TopicId, TopicState};
@@ -21,11 +20,6 @@ impl KafkaSettings {
     /// Whether `max.message.bytes` limits a producer's compressed batch, and the limits on timestamps apply.
     pub fn has_kafka_limits(&self) -> bool {
         self.0.get(RECORD_LIMITS).is_some_and(|it| it == "kafka")
-    }
-
-    /// Whether a setting needs [`KAFKA_LIMITS_LEVEL`].
-    pub fn needs_limits_level(&self) -> bool {
-        self.0.contains_key(RECORD_LIMITS) || self.0.contains_key(KEEP_SOURCE_PARTITION)
     }
 
     /// The timestamps that a producer's records may have now; `None`: any.
@@ -83,6 +77,5 @@ impl ClusterMap {
     pub fn keeps_source_partition(&self, topic: TopicId) -> bool {
         self.kafka_settings(topic).0.get(KEEP_SOURCE_PARTITION).is_some_and(|it| it == "true")
             && !topic.has_fixed_placement()
-            && self.writable_level() >= KAFKA_LIMITS_LEVEL
     }
 }

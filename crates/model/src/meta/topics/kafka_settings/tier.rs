@@ -1,7 +1,6 @@
 //! The Kafka settings that move a topic's older messages to the *tier*, which is in object storage.
 
 use super::{FOREVER_MS, KafkaSettings};
-use crate::level::TIER_LEVEL;
 use crate::{ClusterMap, Retention, TopicId};
 
 /// The name of the setting that lets messages move to the tier.
@@ -50,9 +49,6 @@ impl ClusterMap {
     /// The limits beyond which a topic's messages move to the tier; `None` if they stay local. It doesn't check whether
     /// the nodes have an object store.
     pub fn local_retention(&self, topic: TopicId) -> Option<Retention> {
-        self.kafka_settings(topic)
-            .local_retention(topic.is_keyed())
-            .ok()
-            .filter(|_| self.writable_level() >= TIER_LEVEL)
+        self.kafka_settings(topic).local_retention(topic.is_keyed()).ok()
     }
 }
