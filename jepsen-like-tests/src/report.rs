@@ -120,7 +120,6 @@ fn operation_kind(action: &Action) -> Option<&str> {
         | Action::Fault { .. }
         | Action::Plan(_)
         | Action::Healed
-        | Action::MixedVersions
         | Action::Compared { .. }
         | Action::Invariant { .. }
         | Action::Resources { .. }

@@ -283,8 +283,6 @@ pub enum Action {
         /// The right counters, if the workload knows them.
         expected: Option<Counters>,
     },
-    /// The cluster begins with nodes of an older version.
-    MixedVersions,
     /// Moves replicas, or drains a node.
     Operate {
         /// A description of the request.

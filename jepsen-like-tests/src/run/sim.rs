@@ -153,11 +153,8 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
     let clients_per_host = if options.seed >= LULLS_FROM { 4 } else { 1 };
     let scale = Scale::of(options.seed);
     let load = load(options.seed, options.job);
-    // Queues and the other workloads need a higher feature level, which a cluster of mixed versions may never reach.
-    let needs_level = load.is_queue || !matches!(options.job, Job::Log | Job::Retries | Job::Metadata | Job::Queue);
-    let is_upgraded = scale.is_upgraded && !needs_level;
     let rereads_disks = options.faults.iter().any(|kind| kind.name == DAMAGED_ENTRIES);
-    let mut scale = Scale { tick_ms: options.tick_ms, clients_per_host, is_upgraded, rereads_disks, ..scale };
+    let mut scale = Scale { tick_ms: options.tick_ms, clients_per_host, rereads_disks, ..scale };
     let restores = options.seed >= SICK_FROM && options.seed % 2 == 1;
     if options.seed >= TIERS_FROM {
         let mut rng = fastrand::Rng::with_seed(options.seed ^ 0x12);
@@ -172,9 +169,6 @@ pub fn run(options: &Options, trace: &Trace) -> Result<Outcome, String> {
     }
     let mut world = SimWorld::new(options.seed, &scale, options.lying_disks, trace.clone())?;
     let recorder = Recorder::new(trace.clone());
-    if is_upgraded {
-        recorder.remark("world", Action::MixedVersions);
-    }
     let schedule = Schedule {
         kinds: options.faults.clone(),
         timing: TIMING,

@@ -29,7 +29,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use quorate_client::{Client, Connector};
-use quorate_model::level::FIRST_LEVEL;
+use quorate_model::level::OLDEST_LEVEL;
 use quorate_model::{FEATURE_LEVEL, NodeId};
 
 use self::damage::Damage;
@@ -430,7 +430,7 @@ fn new_machine(node: u64, nodes: &[u64], disk: &Disk, scale: &Scale) -> Result<M
         disk: disk.disk.clone(),
         config: config(node, nodes, scale)?,
         number: node,
-        level: if scale.is_upgraded { FIRST_LEVEL } else { FEATURE_LEVEL },
+        level: if scale.is_upgraded { OLDEST_LEVEL } else { FEATURE_LEVEL },
         clock_off_s: Arc::default(),
         rewrites: scale.rewrites,
         tiers_topics: scale.tiers_topics,

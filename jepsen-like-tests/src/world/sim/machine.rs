@@ -197,7 +197,7 @@ fn configured(node: u64, scale: &Scale, membership: impl IntoIterator<Item = Str
         flags.push("storage.scrub_interval_ms=3s".to_owned());
         flags.extend((node % 2 == 1).then(|| "limits.tail_cache_bytes=0".to_owned()));
     }
-    flags.extend(scale.expires_without_subscriber.then(|| "retention.expire_without_subscriber=true".to_owned()));
+    flags.push(format!("retention.expire_without_subscriber={}", scale.expires_without_subscriber));
     flags.extend(scale.rewrite_bytes_per_second.map(|rate| format!("limits.rewrite_bytes_per_second={rate}")));
     flags.extend(scale.tier.iter().map(|(_, grace_ms)| format!("tier.grace_ms={grace_ms}")));
     flags.extend(scale.zone_packet_ms.map(|_| format!("node.zone=z{}", node % 3)));

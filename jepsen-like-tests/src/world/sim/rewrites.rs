@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_consensus::RaftGroups;
 use quorate_model::PartitionCommand;
-use quorate_model::level::CLEANUP_LEVEL;
+use quorate_model::level::OLDEST_LEVEL;
 use quorate_model::partition::rewrite::{CleanupStep, Purpose};
 use tokio::time::{sleep, timeout};
 
@@ -15,7 +15,7 @@ use super::invariants::Running;
 pub(super) async fn run(groups: &RaftGroups, running: &Running) -> String {
     loop {
         sleep(Duration::from_millis(fastrand::u64(500..6_000))).await;
-        let Some(map) = running.cluster_map().filter(|_| groups.level() >= CLEANUP_LEVEL) else { continue };
+        let Some(map) = running.cluster_map().filter(|_| groups.level() >= OLDEST_LEVEL) else { continue };
         for group in groups.list() {
             let Some(topic) = map.partition(group.id()).and_then(|(id, _)| map.topic_by_id(id.topic)) else { continue };
             let rewrites = group.look(|machine| machine.rewrites().clone()).unwrap_or_default();

@@ -22,7 +22,7 @@ pub struct Scale {
     pub suspect_after_ms: u64,
     /// Simulated time per step. It is not random, because a larger tick is faster but finds fewer bugs.
     pub tick_ms: u64,
-    /// Nodes start at feature level 1, and have the current level after a restart.
+    /// Nodes start at the feature level of the last release, and have the current level after a restart.
     pub is_upgraded: bool,
     /// A machine that has lost its disk is first started with its old configuration.
     pub starts_outdated: bool,
@@ -36,7 +36,7 @@ pub struct Scale {
     pub rewrites: bool,
     /// The nodes' setting of this name, unless it has its default.
     pub rewrite_bytes_per_second: Option<u64>,
-    /// The nodes have `retention.expire_without_subscriber`.
+    /// The nodes' `retention.expire_without_subscriber`.
     pub expires_without_subscriber: bool,
     /// The nodes' `tier.store`, and their `tier.grace_ms`.
     pub tier: Option<(Arc<Bucket>, u64)>,
@@ -59,7 +59,6 @@ impl Scale {
     pub fn of(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0x5ca1_e0f5);
         let nodes = if rng.u8(..4) == 0 { 5 } else { 3 };
-        // A closed cluster needs feature level 2, so it is never also one of mixed versions.
         let is_closed = seed >= CLOSED_FROM && seed % 3 != 1;
         Self {
             nodes,
@@ -68,7 +67,7 @@ impl Scale {
             sync_ms: 1..=rng.u64(1..=15),
             suspect_after_ms: rng.u64(300..=1_000),
             tick_ms: 1,
-            is_upgraded: seed >= UPGRADED_FROM && !seed.is_multiple_of(3) && !is_closed,
+            is_upgraded: seed >= UPGRADED_FROM && !seed.is_multiple_of(3),
             starts_outdated: seed >= OUTDATED_FROM,
             is_closed,
             has_misbehaving_client: seed >= MISBEHAVING_FROM && seed.is_multiple_of(2),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_consensus::RaftGroups;
-use quorate_model::level::TIER_LEVEL;
+use quorate_model::level::OLDEST_LEVEL;
 use quorate_model::meta::deduplication::TopicCommand;
 use quorate_model::meta::kafka_settings::tier::{ENABLE, LOCAL_MS};
 use quorate_model::meta::topic_options::TopicOptions;
@@ -16,7 +16,8 @@ use super::invariants::Running;
 pub(super) async fn run(groups: RaftGroups, running: Running) {
     loop {
         sleep(Duration::from_millis(fastrand::u64(500..3_000))).await;
-        let leader = groups.get(GroupId::METADATA).filter(|it| it.leadership().is_self && groups.level() >= TIER_LEVEL);
+        let leader =
+            groups.get(GroupId::METADATA).filter(|it| it.leadership().is_self && groups.level() >= OLDEST_LEVEL);
         let Some((leader, map)) = leader.zip(running.cluster_map()) else { continue };
         for topic in map.topics.values().filter(|topic| !topic.name.is_of_system()) {
             let mut kafka = map.kafka_settings(topic.id).clone();
