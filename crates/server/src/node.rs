@@ -12,7 +12,6 @@ use quorate_consensus::{Env, Listener, RaftGroups};
 use quorate_model::NodeId;
 use quorate_storage::Storage;
 use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::listeners;
