@@ -21,7 +21,7 @@ use parking_lot::MutexGuard;
 use quorate_model::level::{OLDEST_LEVEL, command_level};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
-    Applied, Change, IndexBlock, Machine, MachineKind, Offset, PartitionCommand, PartitionMachine, Reply,
+    Applied, Change, IndexBlock, Machine, MachineKind, MetaMachine, Offset, PartitionCommand, PartitionMachine, Reply,
 };
 use quorate_storage::{Checkpoint, RaftLog, StateStore};
 use tokio::sync::watch;
@@ -178,7 +178,7 @@ impl StateMachine {
     }
 
     /// Enqueues a checkpoint of the current state, ordered after all earlier writes.
-    pub(crate) fn save_checkpoint(&mut self) -> Checkpoint {
+    fn save_checkpoint(&mut self) -> Checkpoint {
         let checkpoint = self.checkpoint();
         let index = checkpoint.last_applied.map(|id| id.index);
         assert!(index >= self.saved_index, "checkpoint {index:?} would replace the newer {:?}", self.saved_index);
@@ -188,6 +188,14 @@ impl StateMachine {
         self.saved_index = index;
         self.saved_bytes = checkpoint.machine.len() as u64;
         checkpoint
+    }
+
+    /// Saves a checkpoint that only shortens the next start. The metadata of an older version gets none before its
+    /// feature level is raised, because that version couldn't read the checkpoint.
+    pub(crate) fn save_optional_checkpoint(&mut self) {
+        if !self.machine().as_meta().is_some_and(MetaMachine::needs_raise) {
+            self.save_checkpoint();
+        }
     }
 
     fn checkpoint_is_due(&self) -> bool {
@@ -382,7 +390,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 responder.send(reply);
             }
             if self.checkpoint_is_due() {
-                self.save_checkpoint();
+                self.save_optional_checkpoint();
             }
         }
         Ok(())

@@ -193,7 +193,7 @@ impl RaftGroups {
         let raft = open.group.raft();
         // A group that is already stopped has nothing to checkpoint.
         let checkpoint = raft.with_state_machine(|machine| {
-            machine.save_checkpoint();
+            machine.save_optional_checkpoint();
             Box::pin(std::future::ready(()))
         });
         let _ = checkpoint.await;

@@ -266,7 +266,7 @@ async fn a_snapshot_that_cannot_be_built_does_not_stop_the_group() {
 fn register(n: u64) -> MetaCommand {
     let client_address = format!("a:{n}");
     let peer_address = format!("b:{n}");
-    let info = NodeInfo { client_address, peer_address, store_id: 7, zone: String::new(), level: 1 };
+    let info = NodeInfo { client_address, peer_address, store_id: 7, zone: String::new(), level: FEATURE_LEVEL };
     MetaCommand::Node(NodeCommand::Register { node: NodeId::new(1 + n % 5), info })
 }
 

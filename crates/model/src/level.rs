@@ -15,6 +15,12 @@ pub const OLDEST_LEVEL: u32 = 6;
 /// The feature level of the commands that register nodes and bootstrap a cluster, which may always be proposed.
 pub const FIRST_LEVEL: u32 = 1;
 
+/// Whether an older version has left a cluster of this feature level below [`OLDEST_LEVEL`]. A cluster without nodes
+/// has the level 0.
+pub(crate) fn needs_raise(level: u32) -> bool {
+    (FIRST_LEVEL..OLDEST_LEVEL).contains(&level)
+}
+
 /// Declares the first byte of each command, and the feature level that introduced it. Bytes are never reused.
 macro_rules! tags {
     ($($(#[$doc:meta])* $name:ident = $byte:literal since $level:expr;)*) => {

@@ -324,6 +324,11 @@ impl MetaMachine {
         Applied { reply: Reply::Meta(outcome), changes: Vec::new(), effects }
     }
 
+    /// See [`ClusterMap::needs_raise`].
+    pub fn needs_raise(&self) -> bool {
+        crate::level::needs_raise(self.nodes.level)
+    }
+
     /// Encodes the whole state as a checkpoint.
     pub fn checkpoint(&self) -> Bytes {
         self.sections((self.authority_keys.clone(), Arc::clone(&self.audit))).encode(self)

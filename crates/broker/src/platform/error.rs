@@ -272,7 +272,7 @@ impl ApiError {
     pub(crate) fn not_raised(map: &ClusterMap) -> Self {
         let text = format!(
             "the cluster has feature level {}, and this node serves only from level {OLDEST_LEVEL} on. The level rises \
-             once this version runs on a majority of the nodes, and no running node holds the upgrade",
+             once this version runs on a majority of the nodes, and no node runs an older one",
             map.level
         );
         Self::new(Reason::NoLeader, text)

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::{Access, Caller, KeyHash, PrivateKey};
 use crate::codec::{self, CodecError};
 use crate::ids::{ClusterId, GroupId, NodeId, PartitionId, ReplicaId, SubscriptionId, TopicId};
-use crate::level::{FIRST_LEVEL, OLDEST_LEVEL};
+use crate::level::{self, FIRST_LEVEL};
 use crate::machine::MachineKind;
 use crate::meta::catalog::Catalog;
 use crate::meta::deduplication::DeduplicationWindows;
@@ -170,9 +170,9 @@ impl ClusterMap {
         if self.metadata.replicas.is_empty() { FIRST_LEVEL } else { self.level }
     }
 
-    /// Whether an older version has left the cluster below [`OLDEST_LEVEL`]. A cluster without nodes has no level yet.
+    /// Whether an older version has left the cluster below [`OLDEST_LEVEL`](level::OLDEST_LEVEL).
     pub fn needs_raise(&self) -> bool {
-        (FIRST_LEVEL..OLDEST_LEVEL).contains(&self.level)
+        level::needs_raise(self.level)
     }
 
     /// The topic with this name.

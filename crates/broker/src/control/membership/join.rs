@@ -49,7 +49,7 @@ pub enum JoinError {
     },
     /// A new node can't join a cluster whose feature level is too low for this version.
     #[error(
-        "the cluster at {address} (cluster.join) has feature level {level}, and this version needs level \
+        "the cluster at {address} has feature level {level}, and this version needs level \
          {OLDEST_LEVEL}. Finish that cluster's upgrade to 0.5.0 or later before you add this node"
     )]
     OldCluster {
@@ -126,7 +126,10 @@ pub(crate) async fn settle(
                 invited.accept(NodeId::new(node_id), &cluster_map, storage, tls).await?;
             }
             let joined = NodeIdentity { cluster, node: NodeId::new(node_id), store_id: identity.store_id };
-            storage.save_cluster_map(cluster_map).await?;
+            // Until the raise, an older version must be able to read the saved map.
+            if !has_joined || !ClusterMap::decode(&cluster_map).is_ok_and(|map| map.needs_raise()) {
+                storage.save_cluster_map(cluster_map).await?;
+            }
             storage.save_identity(&joined).await?;
             if !has_joined {
                 info!(node = %joined.node, cluster = joined.cluster, "joined the cluster");

@@ -25,15 +25,17 @@ use crate::routing::peers::{Peers, Traffic};
 /// Why a node doesn't start on the data of an older version.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OldClusterError {
-    /// Other nodes run a version that this one can't work with.
+    /// Other nodes run a version that doesn't raise the cluster's level.
     #[error(
-        "nodes {nodes} run a version before 0.5.0, from which there is no rolling upgrade to this version. Stop all \
-         nodes, and start them with this version; or upgrade all nodes to 0.5.0 first. This node has changed no data, \
-         so its previous version can start again"
+        "nodes {nodes} run an older version, and the cluster has feature level {level}. A rolling upgrade to this \
+         version needs level {OLDEST_LEVEL}: upgrade all nodes to 0.5.0 first, and finish that upgrade. Or stop all \
+         nodes, and start them with this version. This node has changed no data, so its previous version can start again"
     )]
     OlderNodes {
         /// Their ids, separated by commas.
         nodes: String,
+        /// The cluster's feature level.
+        level: u32,
     },
     /// Starting would end a hold that the operator has asked for.
     #[error(
@@ -94,10 +96,11 @@ fn decide(saved_level: u32, holds_upgrade: bool, answers: &[Answer]) -> Result<(
         return Ok(());
     }
 
-    let older = answers.iter().filter(|answer| answer.version_level < OLDEST_LEVEL);
+    // Even a node of 0.5.0 is an obstacle: as the metadata's leader, it would never raise the level.
+    let older = answers.iter().filter(|answer| answer.version_level <= OLDEST_LEVEL);
     let nodes = Vec::from_iter(older.map(|answer| answer.node.to_string())).join(",");
     if !nodes.is_empty() {
-        return Err(OldClusterError::OlderNodes { nodes });
+        return Err(OldClusterError::OlderNodes { nodes, level });
     }
     if holds_upgrade { Err(OldClusterError::Held { level }) } else { Ok(()) }
 }
@@ -131,18 +134,19 @@ mod tests {
     #[test]
     fn a_node_starts_unless_an_older_version_runs() {
         assert_eq!(decide(4, false, &[]), Ok(()));
-        assert_eq!(decide(4, false, &[answer(2, 6, 4), answer(3, 7, 4)]), Ok(()));
+        assert_eq!(decide(4, false, &[answer(2, 7, 4), answer(3, 7, 4)]), Ok(()));
 
-        let answers = [answer(2, 0, 4), answer(3, 7, 4), answer(4, 5, 4)];
+        let answers = [answer(2, 0, 4), answer(3, 7, 4), answer(4, 6, 4)];
         for holds_upgrade in [false, true] {
-            assert_eq!(decide(4, holds_upgrade, &answers), Err(OldClusterError::OlderNodes { nodes: "2,4".into() }));
+            let refusal = OldClusterError::OlderNodes { nodes: "2,4".into(), level: 4 };
+            assert_eq!(decide(4, holds_upgrade, &answers), Err(refusal));
         }
     }
 
     #[test]
     fn a_hold_is_judged_by_the_newest_map() {
         assert_eq!(decide(4, true, &[]), Err(OldClusterError::Held { level: 4 }));
-        assert_eq!(decide(4, true, &[answer(2, 6, 5)]), Err(OldClusterError::Held { level: 5 }));
+        assert_eq!(decide(4, true, &[answer(2, 7, 5)]), Err(OldClusterError::Held { level: 5 }));
         assert_eq!(decide(4, true, &[answer(2, 5, 5), answer(3, 6, 6)]), Ok(()));
     }
 }

@@ -269,8 +269,7 @@ impl SubscriptionState {
         Snapshot { start: self.start, lanes, skipped: None }
     }
 
-    /// Like [`SubscriptionState::snapshot`], with the list of the skipped messages unless it is too large. Only nodes
-    /// that know feature level 6 can read the result.
+    /// Like [`SubscriptionState::snapshot`], with the list of the skipped messages unless it is too large.
     pub fn snapshot_with_skips(&self) -> Snapshot {
         let skipped = self.skipped.clone().filter(|it| it.encoded_bytes() <= SKIPS_BYTES_MAX);
         Snapshot { skipped, ..self.snapshot() }

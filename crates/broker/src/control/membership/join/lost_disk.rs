@@ -20,7 +20,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tracing::{info, warn};
 
-use super::{Invited, JoinError};
+use super::{Invited, JoinError, refuse_old_cluster};
 use crate::control::membership::closing;
 use crate::control::membership::invitation::Invitation;
 use crate::control::membership::registration::is_final;
@@ -135,10 +135,13 @@ async fn ask(
         for address in others {
             let Ok(channel) = channel(env, address, None, ChannelSettings::default()) else { continue };
             let mut client = NodeServiceClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES);
-            answers.push(async move { (address.clone(), timeout(ANSWER_TIME, client.rejoin(request.clone())).await) });
+            answers.push(async move {
+                refuse_old_cluster(client.clone(), address).await?;
+                Ok::<_, JoinError>((address.clone(), timeout(ANSWER_TIME, client.rejoin(request.clone())).await))
+            });
         }
 
-        while let Some((address, answer)) = answers.next().await {
+        while let Some((address, answer)) = answers.next().await.transpose()? {
             match answer {
                 Ok(Ok(joined)) if joined.get_ref().node_id != 0 => return Ok(Some(joined.into_inner())),
                 Ok(Err(status)) => {
