@@ -69,6 +69,8 @@ func (s *Stream) Append(ctx context.Context, expected Version, events ...Message
 	defer func() { endSpan(err) }()
 	request := &pb.AppendToStreamRequest{
 		Topic: s.topic, Key: s.key, ExpectedVersion: string(expected), RequestId: rand.Text(),
+		// Without the flag, a node of 0.5.0 can accept a delay beyond the retention, and lose the message.
+		RefuseLongDelays: true,
 	}
 	for _, event := range events {
 		event.Attributes = s.client.traced(ctx, event.Attributes)

@@ -48,7 +48,8 @@ type Hold struct {
 
 // NewTransaction returns an empty transaction. Nothing is sent before Commit or Hold.
 func (c *Client) NewTransaction() *Transaction {
-	return &Transaction{ID: rand.Text(), client: c, request: &pb.CommitTransactionRequest{}}
+	// Without the flag, a node of 0.5.0 can accept a delay beyond the retention, and lose the message.
+	return &Transaction{ID: rand.Text(), client: c, request: &pb.CommitTransactionRequest{RefuseLongDelays: true}}
 }
 
 // Publish adds a message. Commit reports an invalid one.

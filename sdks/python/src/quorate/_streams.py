@@ -52,6 +52,8 @@ class AsyncStreams:
                 expected_version=expected,
                 events=[to_wire(await sealed(as_message(event, {}), self._topic, self._sealer)) for event in events],
                 request_id=request_id(),
+                # Without the flag, a node of 0.5.0 can accept a delay beyond the retention, and lose the message.
+                refuse_long_delays=True,
             )
             try:
                 return (await self._cluster.call(request, v1.AppendToStreamResponse, prefer=self._leader(key))).version

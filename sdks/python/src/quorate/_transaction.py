@@ -35,7 +35,8 @@ class AsyncTransaction:
 
     def __init__(self, cluster: Cluster, id: str | None) -> None:
         self._cluster = cluster
-        self._request = v1.CommitTransactionRequest(transaction_id=id or request_id())
+        # Without the flag, a node of 0.5.0 can accept a delay beyond the retention, and lose the message.
+        self._request = v1.CommitTransactionRequest(transaction_id=id or request_id(), refuse_long_delays=True)
         self._deliveries: list[AsyncDelivery] = []
         self._was_sent = self._in_doubt = False
         self._response: v1.CommitTransactionResponse | None = None
