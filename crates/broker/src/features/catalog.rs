@@ -84,8 +84,9 @@ impl Session {
                 Some(ResourceChange::CreateTopic(topic)) => created = Some(topic.name.clone()),
                 Some(ResourceChange::CreateSubscription(new)) => self.check_new_dead_letter_topic(new).await?,
                 Some(ResourceChange::UpdateSubscription(change)) => {
-                    let letters = change.dead_letter.as_ref().and_then(Option::as_ref).map(|policy| policy.topic);
-                    self.check_changed_dead_letter_topic(&change.name, letters).await?;
+                    if let Some(Some(policy)) = &change.dead_letter {
+                        self.check_changed_dead_letter_topic(&change.name, policy.topic).await?;
+                    }
                 }
                 _ => {}
             }

@@ -21,6 +21,7 @@ use quorate_model::{
 };
 use quorate_proto::v1;
 
+use self::dead_letters::PolicyOrigin;
 use crate::features::routes::api::Trial;
 use crate::features::subscriptions;
 use crate::log::convert::paging::Paging;
@@ -67,10 +68,19 @@ fn updatable_fields(given: &v1::Subscription) -> [(&'static str, bool); 9] {
 }
 
 impl Session {
-    /// Validates the request before asking any partition for its start offset.
     async fn handle_create_subscription(
         &self,
         request: v1::CreateSubscriptionRequest,
+        deadline: Deadline,
+    ) -> Result<v1::CreateSubscriptionResponse, ApiError> {
+        self.add_subscription(request, PolicyOrigin::Request, deadline).await
+    }
+
+    /// Validates the request before asking any partition for its start offset.
+    async fn add_subscription(
+        &self,
+        request: v1::CreateSubscriptionRequest,
+        origin: PolicyOrigin,
         deadline: Deadline,
     ) -> Result<v1::CreateSubscriptionResponse, ApiError> {
         let v1::CreateSubscriptionRequest { subscription, start, request_id } = request;
@@ -106,7 +116,9 @@ impl Session {
             labels: subscription.labels,
         };
         new.check()?;
-        self.check_new_dead_letter_topic(&new).await?;
+        if origin == PolicyOrigin::Request {
+            self.check_new_dead_letter_topic(&new).await?;
+        }
         new.start = self.starts(&topic, start, deadline).await?;
 
         let command = match route {
@@ -180,6 +192,15 @@ impl Session {
         request: v1::UpdateSubscriptionRequest,
         deadline: Deadline,
     ) -> Result<v1::UpdateSubscriptionResponse, ApiError> {
+        self.change_subscription(request, PolicyOrigin::Request, deadline).await
+    }
+
+    async fn change_subscription(
+        &self,
+        request: v1::UpdateSubscriptionRequest,
+        origin: PolicyOrigin,
+        deadline: Deadline,
+    ) -> Result<v1::UpdateSubscriptionResponse, ApiError> {
         let v1::UpdateSubscriptionRequest { subscription, update_mask, request_id, adopt } = request;
         let given = subscription.ok_or_else(|| ApiError::missing("subscription"))?;
         let fields = updatable_fields(&given);
@@ -203,8 +224,9 @@ impl Session {
             true => Some(self.dead_letter(given.dead_letter_policy).await?),
             false => None,
         };
-        let letters = dead_letter.as_ref().and_then(Option::as_ref).map(|policy| policy.topic);
-        self.check_changed_dead_letter_topic(&name, letters).await?;
+        if let (Some(Some(policy)), PolicyOrigin::Request) = (&dead_letter, origin) {
+            self.check_changed_dead_letter_topic(&name, policy.topic).await?;
+        }
         let route = if is_meant("route") { self.route(given.route).await? } else { None };
 
         let change = SubscriptionChange {

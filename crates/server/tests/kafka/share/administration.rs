@@ -148,3 +148,29 @@ async fn kafka_settings_cannot_give_a_share_group_a_compacted_dead_letter_topic(
     assert_eq!(alter(&mut client, "workers.jobs.dlq", "cleanup.policy", 0, "compact").await, ErrorCode::INVALID_CONFIG);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_share_group_whose_stored_dead_letter_topic_is_compacted_can_be_joined_and_configured() {
+    use crate::kafka::admin::settings::alter;
+
+    let (cluster, address, mut client) = one_node(&[TOPIC, "failed"]).await;
+    let setting = [("errors.deadletterqueue.topic.name", "failed")];
+    assert_eq!(alter(&mut client, "failed", "errors.deadletterqueue.group.enable", 0, "true").await, ErrorCode::NONE);
+    assert_eq!(configure(&mut client, GROUP, &setting).await.0, ErrorCode::NONE);
+    // No subscription has the topic in its policy yet, so it can become compacted.
+    assert_eq!(alter(&mut client, "failed", "cleanup.policy", 0, "compact").await, ErrorCode::NONE);
+
+    Member::join(&cluster, GROUP, "a").await;
+    assert_eq!(subscription(&address, "workers.jobs").await.unwrap().dead_letter_policy.unwrap().topic, "failed");
+
+    // The setting is applied again, also to a subscription that has lost its policy.
+    let update = quorate_proto::v1::UpdateSubscriptionRequest {
+        subscription: Some(quorate_proto::v1::Subscription { name: "workers.jobs".to_owned(), ..Default::default() }),
+        update_mask: Some(prost_types::FieldMask { paths: vec!["dead_letter_policy".to_owned()] }),
+        ..Default::default()
+    };
+    crate::nodes::subscriptions(&address).await.update_subscription(update).await.unwrap();
+    assert_eq!(configure(&mut client, GROUP, &setting).await, (ErrorCode::NONE, String::new()));
+    assert_eq!(subscription(&address, "workers.jobs").await.unwrap().dead_letter_policy.unwrap().topic, "failed");
+    cluster.stop().await;
+}

@@ -7,13 +7,45 @@
 
 use std::collections::BTreeSet;
 
+use futures::future::BoxFuture;
 use quorate_model::meta::cleanup::CleanupChange;
 use quorate_model::{ClusterMap, NewSubscription, Reason, SubscriptionInfo, SubscriptionName, TopicId, TopicName};
+use quorate_proto::v1;
 
 use crate::platform::error::ApiError;
 use crate::session::Session;
 
+/// Where the dead-letter policy of a subscription's creation or update comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PolicyOrigin {
+    Request,
+    /// The stored settings of a share group. They are checked when they change, and never when they are applied.
+    StoredSettings,
+}
+
 impl Session {
+    /// Like [`Session::create_subscription`], with a dead-letter policy from the stored settings of a share group.
+    pub(crate) fn create_with_stored_policy(
+        &self,
+        request: v1::CreateSubscriptionRequest,
+    ) -> BoxFuture<'_, Result<v1::CreateSubscriptionResponse, ApiError>> {
+        Box::pin(async move {
+            self.admit(&request).await?;
+            self.add_subscription(request, PolicyOrigin::StoredSettings, self.deadline).await
+        })
+    }
+
+    /// Like [`Session::update_subscription`], with a dead-letter policy from the stored settings of a share group.
+    pub(crate) fn update_with_stored_policy(
+        &self,
+        request: v1::UpdateSubscriptionRequest,
+    ) -> BoxFuture<'_, Result<v1::UpdateSubscriptionResponse, ApiError>> {
+        Box::pin(async move {
+            self.admit(&request).await?;
+            self.change_subscription(request, PolicyOrigin::StoredSettings, self.deadline).await
+        })
+    }
+
     /// Checks the dead-letter topic of a subscription that is to be created.
     pub(crate) async fn check_new_dead_letter_topic(&self, new: &NewSubscription) -> Result<(), ApiError> {
         let Some(policy) = &new.dead_letter else { return Ok(()) };
@@ -25,13 +57,12 @@ impl Session {
         self.check_dead_letter_path(&map, new.topic, policy.topic)
     }
 
-    /// Checks the dead-letter topic that an update gives to a subscription. `to` is `None` if the update sets none.
+    /// Checks the dead-letter topic that an update gives to a subscription.
     pub(crate) async fn check_changed_dead_letter_topic(
         &self,
         name: &SubscriptionName,
-        to: Option<TopicId>,
+        to: TopicId,
     ) -> Result<(), ApiError> {
-        let Some(to) = to else { return Ok(()) };
         let map = self.cluster.fresh_map(self.deadline).await;
         match map.subscription(name.as_str()) {
             Some(present) if dead_letter_topic(present) != Some(to) => {

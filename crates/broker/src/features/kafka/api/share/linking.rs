@@ -98,7 +98,7 @@ impl Session {
         self.fork().admit(&request).await?;
         self.require_on(Permission::SubscriptionsConsume, name).await?;
         self.prepare_dead_letter_topic(&policy.topic, topic, settings).await?;
-        let created = self.fork().create_subscription(request).await?.subscription;
+        let created = self.fork().create_with_stored_policy(request).await?.subscription;
         Ok(SubscriptionId::new(created.ok_or_else(ApiError::unexpected_reply)?.subscription_id))
     }
 

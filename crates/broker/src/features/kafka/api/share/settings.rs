@@ -273,16 +273,17 @@ impl Session {
         self.require_on(Permission::TopicsPublish, name).await?;
         let map = self.cluster.map.current();
         let is_enabled = |id| map.kafka_settings(id).0.get(TAKES_DEAD_LETTERS).is_some_and(|it| it == "true");
-        let is_new = GroupSettings::of(&map, group).dead_letter_topic() != Some(name);
+        let is_stored = GroupSettings::of(&map, group).dead_letter_topic() == Some(name);
         match map.topic(name).filter(|topic| is_enabled(topic.id)) {
             None => invalid(&format!("an existing topic with {TAKES_DEAD_LETTERS}=true")),
             Some(topic) if subscriptions.iter().any(|it| it.topic == topic.id) => {
                 invalid("a topic that the group doesn't consume")
             }
-            Some(topic) if is_new && map.cleanup(topic.id).compacts => invalid("a topic that isn't compacted"),
+            Some(_) if is_stored => Ok(()),
+            Some(topic) if map.cleanup(topic.id).compacts => invalid("a topic that isn't compacted"),
             Some(topic) => {
                 for subscription in subscriptions {
-                    self.check_changed_dead_letter_topic(&subscription.name, Some(topic.id)).await?;
+                    self.check_changed_dead_letter_topic(&subscription.name, topic.id).await?;
                 }
                 Ok(())
             }
@@ -312,7 +313,7 @@ impl Session {
         }
         if change.ack_deadline.is_some() || change.dead_letter_policy.is_some() {
             let request = v1::UpdateSubscriptionRequest { subscription: Some(change), ..Default::default() };
-            self.fork().update_subscription(request).await?;
+            self.fork().update_with_stored_policy(request).await?;
         }
         Ok(())
     }
