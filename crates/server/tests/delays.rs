@@ -65,8 +65,9 @@ async fn an_append_to_a_stream_is_refused_if_one_of_its_delays_exceeds_the_reten
     let (_, _, facts) = nodes::refusal(&streams.append_to_stream(append.clone()).await.unwrap_err());
     assert_eq!((facts["field"].as_str(), facts["position"].as_str()), ("deliver_at", "1"));
 
-    // The stream is still empty, so the expected version fits.
+    // The stream is still empty, so the expected version fits. The field that released SDKs set has no effect.
     append.events.pop();
+    append.refuse_long_delays = true;
     streams.append_to_stream(append).await.unwrap();
     cluster.stop().await;
 }

@@ -414,3 +414,27 @@ async fn the_extra_attempt_of_a_saga_action_starts_at_once_if_the_attempt_before
     assert_eq!(shop.attempt("do:charge").await.1.attempt, 3);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deadline_beyond_the_retention_refuses_a_new_saga_but_not_a_repeated_start() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    let shop = Shop::at(&address, "").await;
+    let deadline = Duration::from_hours(2).try_into().ok();
+    let start = |id: &str| v1::StartSagaRequest { deadline, ..saga(id, &[step("charge", "", 2, 30_000)]) };
+    shop.start(start("running")).await;
+
+    let retention = v1::Retention { age: Duration::from_hours(1).try_into().ok(), ..Default::default() };
+    let topic = v1::Topic { name: "shop.sagas".to_owned(), retention: Some(retention), ..Default::default() };
+    let update = v1::UpdateTopicRequest { topic: Some(topic), ..Default::default() };
+    nodes::topics(&address).await.update_topic(update).await.unwrap();
+
+    assert!(!shop.try_start(start("running")).await.unwrap());
+    let (_, reason, facts) = refusal(&shop.try_start(start("new")).await.unwrap_err());
+    assert_eq!(reason, "INVALID_ARGUMENT");
+    assert_eq!(["field", "value", "limit"].map(|name| facts[name].as_str()), ["deadline", "2h", "1h"]);
+
+    shop.run("do:charge", result("1")).await;
+    assert_eq!(shop.get("running").await.unwrap().status(), Completed);
+    cluster.stop().await;
+}

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use quorate_model::limits::{ATTRIBUTE_VALUE_BYTES_MAX, TIME_MS_MAX};
 use quorate_model::partition::streams::NO_VERSION;
+use quorate_model::period::duration_text;
 use quorate_model::saga::{self, DEADLINE, NEXT, STEPS_MAX, SagaError, SagaState};
-use quorate_model::{Offset, Reason, SubscriptionInfo, SubscriptionName, TopicState};
+use quorate_model::{Offset, Reason, SubscriptionInfo, SubscriptionName, TopicName, TopicState};
 use quorate_proto::v1;
 use quorate_proto::v1::position::Position;
 use quorate_proto::v1::retry_policy::{Backoff, Exponential};
@@ -30,6 +31,17 @@ const REDELIVERY_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::
 unary_operations! {
     /// Starts a saga, unless one with its id exists.
     start_saga(StartSagaRequest) -> StartSagaResponse = handle_start_saga;
+}
+
+/// Turns the `refusal` of a saga's timer, whose delay exceeds the retention, into an error about the request's field.
+fn deadline_beyond_retention(topic: &TopicName, after_ms: u64, refusal: &ApiError) -> ApiError {
+    let value = duration_text(Duration::from_millis(after_ms));
+    let limit = refusal.fact("limit").unwrap_or_default();
+    let text = format!(
+        "deadline: {value} is longer than the retention of topic {topic}, which is {limit}, so the deadline would \
+         never be enforced; lengthen the retention, or shorten the deadline"
+    );
+    ApiError::new(Reason::InvalidArgument, text).with("field", &"deadline").with("value", &value).with("limit", &limit)
 }
 
 impl Session {
@@ -65,7 +77,17 @@ impl Session {
         });
         let events = timer.into_iter().chain([message(&state, &trace)]).collect();
         let request = append_request(topic.name.as_str(), &state.id, NO_VERSION, events);
-        Ok(v1::StartSagaResponse { created: self.append_states(request, deadline).await?.is_some() })
+        let created = match self.append_states(request, deadline).await {
+            // The timer's delay is checked before the stream's version, so the saga may exist. A repeated start must
+            // succeed even if the topic's retention no longer allows the deadline.
+            Err(error) if error.fact("latest_ms").is_some() => {
+                let found = self.find_saga(topic.name.as_str(), &state.id, deadline).await?;
+                found.ok_or_else(|| deadline_beyond_retention(&topic.name, after_ms.unwrap_or(0), &error))?;
+                false
+            }
+            appended => appended?.is_some(),
+        };
+        Ok(v1::StartSagaResponse { created })
     }
 
     /// Returns a topic of a bus, and creates it if it is missing.
