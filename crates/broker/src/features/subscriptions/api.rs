@@ -220,10 +220,8 @@ impl Session {
         if let Some(retry) = &retry {
             settings.extend(self.step_retries(&name, has_retry.then_some(retry), meant.len() == 1).await?);
         }
-        let dead_letter = match is_meant("dead_letter_policy") {
-            true => Some(self.dead_letter(given.dead_letter_policy).await?),
-            false => None,
-        };
+        let dead_letter =
+            if is_meant("dead_letter_policy") { Some(self.dead_letter(given.dead_letter_policy).await?) } else { None };
         if let (Some(Some(policy)), PolicyOrigin::Request) = (&dead_letter, origin) {
             self.check_changed_dead_letter_topic(&name, policy.topic).await?;
         }
