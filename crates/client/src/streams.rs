@@ -113,7 +113,8 @@ impl Streams {
             expected_version: expected.into().to_string(),
             events: events.into_iter().map(wire).collect(),
             request_id: request_id(),
-            ..Default::default()
+            // Nodes of 0.5.0 refuse a delay beyond the retention only if asked to.
+            refuse_long_delays: true,
         };
 
         let answered =

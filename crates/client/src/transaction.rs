@@ -200,7 +200,8 @@ impl Transaction {
             subscription,
             ack_ids,
             hold: None,
-            ..Default::default()
+            // Nodes of 0.5.0 refuse a delay beyond the retention only if asked to.
+            refuse_long_delays: true,
         })
     }
 
