@@ -143,3 +143,19 @@ fn dev_applies_a_utf_16_resource_file_to_a_closed_cluster() {
     cluster.line("dev kill leader").ok();
     assert_eq!(apply(&cluster, SHOP, &["--prune", "*"]).ok().text().trim(), "nothing to change");
 }
+
+#[test]
+fn one_file_can_move_dead_letters_to_another_topic_and_compact_the_former_one() {
+    let cluster = Cluster::start(1);
+    let file = |compact: bool, dead_letters: &str| {
+        format!(
+            "[[topic]]\nname = 'orders'\n[[topic]]\nname = 'new'\n[[topic]]\nname = 'old'\ncompact = {compact}\n\
+             [[subscription]]\nname = 'billing'\ntopic = 'orders'\ndead_letter_topic = '{dead_letters}'\n"
+        )
+    };
+    apply(&cluster, &file(false, "old"), &[]).ok();
+
+    apply(&cluster, &file(true, "old"), &[]).fails(1, &["another dead-letter topic first"]);
+    apply(&cluster, &file(true, "new"), &[]).ok();
+    assert_eq!(apply(&cluster, &file(true, "new"), &[]).ok().text().trim(), "nothing to change");
+}

@@ -155,7 +155,25 @@ pub(super) fn plan(declared: &Resources, existing: &Existing, prune: Option<&Pat
             Err(why) => problems.push(why),
         }
     }
+    postpone_compaction_of_dead_letters(&mut steps, existing);
     if problems.is_empty() { Ok(steps) } else { Err(Failure::new(problems.join("\n")).advise("nothing was changed")) }
+}
+
+/// Moves the steps of a dead-letter topic that gets compaction to the end. The broker refuses that change until the
+/// other steps have sent the dead letters elsewhere.
+fn postpone_compaction_of_dead_letters(steps: &mut [Step], existing: &Existing) {
+    let policies = existing.subscriptions.values().filter_map(|subscription| subscription.dead_letter_policy.as_ref());
+    let dead_letter_topics: BTreeSet<&String> = policies.map(|policy| &policy.topic).collect();
+
+    let mut postponed = BTreeSet::new();
+    for step in &*steps {
+        if let Operation::UpdateTopic(_, TopicOptions { compaction: Some(Some(_)), .. }) = step.operation
+            && dead_letter_topics.contains(&step.name)
+        {
+            postponed.insert(step.name.clone());
+        }
+    }
+    steps.sort_by_key(|step| step.kind == "topic" && postponed.contains(&step.name));
 }
 
 /// A plan while it is being made.
@@ -399,7 +417,9 @@ impl Step {
                 }
             }
             Operation::CreateRoute(route, start) => client.routes().create(route.clone(), *start).await.map(drop),
-            Operation::UpdateRoute(route) => client.routes().update(route.clone()).await.map(drop),
+            Operation::UpdateRoute(route) => {
+                client.routes().with_skip_unhealthy(route.skip_unhealthy).update(route.clone()).await.map(drop)
+            }
             Operation::PutSchedule { spec, was_paused } => schedules::put(client, spec, *was_paused).await,
             Operation::DeleteSchedule => {
                 client.schedules().delete(name).await.or_else(|error| is_gone(error, Reason::ResourceNotFound))
