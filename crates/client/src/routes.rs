@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscription_service_client::SubscriptionServiceClient;
-use quorate_types::Reason;
+use quorate_types::{Executed, Reason};
 
 use crate::call::call;
 use crate::client::Client;
@@ -29,6 +29,8 @@ use crate::wire::{duration, request_id, wire_duration};
 #[derive(Debug, Clone)]
 pub struct Routes {
     client: Client,
+    /// The value from [`Routes::with_skip_unhealthy`]; `None` if that wasn't called. `Some(None)` removes the setting.
+    skip_unhealthy: Option<Option<SkipUnhealthy>>,
 }
 
 /// Makes a route with [`RouteStrategy::First`] also skip a destination whose subscriptions are all unhealthy: paused,
@@ -187,7 +189,15 @@ impl SkipUnhealthy {
 
 impl Routes {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client }
+        Self { client, skip_unhealthy: None }
+    }
+
+    /// Makes later creations and updates through the returned handle set [`SkipUnhealthy`], or remove it with `None`,
+    /// whatever their [`Route::skip_unhealthy`] is.
+    #[must_use]
+    pub fn with_skip_unhealthy(mut self, skip: Option<SkipUnhealthy>) -> Self {
+        self.skip_unhealthy = Some(skip);
+        self
     }
 
     /// Creates a route, which begins with what is published from now on unless `start` says otherwise.
@@ -196,7 +206,8 @@ impl Routes {
     /// `SUBSCRIPTION_EXISTS`, `TOPIC_NOT_FOUND`, `INVALID_FILTER` for an expression that can't be read, `ROUTE_LOOP` if
     /// messages could come back.
     pub async fn create(&self, route: Route, start: Option<Start>) -> Result<Route, ClientError> {
-        let subscription = Some(route.into_wire());
+        let skip_unhealthy = self.skip_unhealthy.unwrap_or(route.skip_unhealthy);
+        let subscription = Some(Route { skip_unhealthy, ..route }.into_wire());
         let start = start.map(Start::to_wire);
         let request = pb::CreateSubscriptionRequest { subscription, start, request_id: request_id() };
         let response = call(self.client.router(), "CreateSubscription", |channel| {
@@ -232,14 +243,19 @@ impl Routes {
         Ok(all.into_iter().filter_map(Route::from_wire).collect())
     }
 
-    /// Replaces all settings of a route for the messages that it hasn't reached yet. Its source can't change.
+    /// Replaces a route's settings for the messages that it hasn't reached yet. Its source can't change.
+    ///
+    /// A route without [`skip_unhealthy`](Route::skip_unhealthy) keeps its stored value, provided that the caller may
+    /// look the route up. [`with_skip_unhealthy`](Self::with_skip_unhealthy) removes that setting, and so does any
+    /// strategy other than [`RouteStrategy::First`].
     ///
     /// # Errors
     /// As [`create`](Self::create); `SUBSCRIPTION_NOT_FOUND`; `ETAG_MISMATCH`.
     pub async fn update(&self, route: Route) -> Result<Route, ClientError> {
         let paths = ["route", "filter", "dead_letter_policy"].map(str::to_owned).to_vec();
         let update_mask = Some(prost_types::FieldMask { paths });
-        let subscription = Some(route.into_wire());
+        let skip_unhealthy = self.skip_after_update(&route).await?;
+        let subscription = Some(Route { skip_unhealthy, ..route }.into_wire());
         let request =
             pb::UpdateSubscriptionRequest { subscription, update_mask, request_id: request_id(), adopt: false };
         let response = call(self.client.router(), "UpdateSubscription", |channel| {
@@ -247,6 +263,20 @@ impl Routes {
             Box::pin(async move { SubscriptionServiceClient::new(channel).update_subscription(request).await })
         });
         present(response.await.into_result()?.subscription)
+    }
+
+    /// An update replaces the whole route, so a setting that is to stay must be read and sent back.
+    async fn skip_after_update(&self, route: &Route) -> Result<Option<SkipUnhealthy>, ClientError> {
+        match (self.skip_unhealthy, route.skip_unhealthy) {
+            (Some(chosen), _) => Ok(chosen),
+            (None, _) if route.strategy != RouteStrategy::First => Ok(None),
+            (None, Some(given)) => Ok(Some(given)),
+            (None, None) => match self.get(&route.name).await {
+                Ok(stored) => Ok(stored.skip_unhealthy),
+                Err(error) if error.is(Reason::PermissionDenied) || error.is(Reason::SubscriptionNotFound) => Ok(None),
+                Err(error) => Err(error.with_executed(Executed::No)),
+            },
+        }
     }
 
     /// Tries a route on the `last` newest messages of its source, 1 to 1,000. Publishes nothing, and the route needn't

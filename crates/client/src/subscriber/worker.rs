@@ -79,7 +79,7 @@ pub(super) struct Worker {
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
     /// Tasks that a close waits for: the streams, and acknowledgements rerouted because their stream is gone.
     tasks: TaskTracker,
-    /// The first failure of an acknowledgement whose outcome the application didn't await. `try_close` reports it.
+    /// The first failure of an acknowledgement whose outcome the application didn't await. `close` reports it.
     unconfirmed: Arc<OnceLock<ClientError>>,
     /// The queue of unary calls for leases that have outlasted their stream; see `kept`. `None` until the first such
     /// call.

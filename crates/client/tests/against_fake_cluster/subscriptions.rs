@@ -145,4 +145,8 @@ async fn a_rate_limit_and_the_skipping_of_unhealthy_destinations_reach_the_broke
     let route = Route { skip_unhealthy: skip, ..Route::new("failover", TOPIC, ["a", "b"]) };
     client.routes().create(route, None).await.unwrap();
     assert_eq!(client.routes().get("failover").await.unwrap().skip_unhealthy, skip);
+
+    let without = Route::new("failover", TOPIC, ["a", "c"]);
+    assert_eq!(client.routes().update(without.clone()).await.unwrap().skip_unhealthy, skip, "an update keeps it");
+    assert_eq!(client.routes().with_skip_unhealthy(None).update(without).await.unwrap().skip_unhealthy, None);
 }

@@ -224,7 +224,7 @@ impl Update {
             present.filter.clear();
         }
 
-        let row = Row::of(routes.update(settings.over(Route { skip_unhealthy, ..present })).await?);
+        let row = Row::of(routes.with_skip_unhealthy(skip_unhealthy).update(settings.over(present)).await?);
         output.result(&row, || format!("route {} changed", row.name))
     }
 }
