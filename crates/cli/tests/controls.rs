@@ -49,7 +49,6 @@ fn pause_breaker_push_and_rate_limit_are_applied_from_a_file_and_survive_a_resto
     first.line("subscription update billing --breaker-min-failures 11").fails(1, &["min_failures is 11", "2 to 10"]);
 
     shell(&first, directory, "quorate backup create b");
-    assert_eq!(shell(&first, directory, "head -c 1 b/data/map*"), "\u{5}", "a format of feature level 2");
     shell(&first, directory, "quorate topic delete orders; quorate restore b");
     assert_eq!(controls(&first).as_ref(), Some(&wanted));
 

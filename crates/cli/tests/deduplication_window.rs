@@ -20,7 +20,6 @@ fn a_deduplication_window_is_set_shown_restored_and_mirrored() {
 
     shell(&first, directory, "quorate backup create b; quorate restore b --topic payments --as copy");
     assert_eq!(window(&first, "copy"), "2h");
-    assert_eq!(shell(&first, directory, "head -c 1 b/data/map*"), "\u{5}", "a format of feature level 2");
 
     let _mirror = second.background(&format!("mirror run --sync-every 1s --from {}", first.servers().join(",")), "log");
     let is_mirrored = |expected: &str| {

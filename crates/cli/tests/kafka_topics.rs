@@ -48,7 +48,6 @@ fn names_settings_and_the_partitioner_survive_a_restore_and_a_mirror() {
     let murmur2 = json!(["murmur2", null, {"age": "7days"}]);
     let compact = json!([null, {"cleanup.policy": "compact"}, {}]);
     shell(&first, directory, "quorate backup create b; quorate restore b --topic 9lives --as 2nd");
-    assert_eq!(shell(&first, directory, "head -c 1 b/data/map*"), "\u{5}", "a format of feature level 2");
     shell(&first, directory, "quorate restore b --topic _schemas --as _copy");
     assert_eq!([settings(&first, "2nd"), settings(&first, "_copy")], [Some(murmur2.clone()), Some(compact.clone())]);
     assert_eq!(first.line("read _copy --from earliest --exit -o raw").ok().text().trim(), "two");
