@@ -30,12 +30,17 @@ pub(crate) struct Lines<R> {
 /// other input stays as it is, because it may be binary data.
 pub(crate) fn of(source: impl Read + Send + 'static) -> io::Result<Lines<Box<dyn Read + Send>>> {
     const BUFFER_BYTES: usize = 64 << 10;
-    const MARK_BYTES_MAX: u64 = 3;
+    const MARK_BYTES_MAX: u64 = 4;
 
     // Stop at a newline, so that a short first line doesn't wait for the next one.
     let mut source = BufReader::new(source);
     let mut start = Vec::new();
     source.by_ref().take(MARK_BYTES_MAX).read_until(b'\n', &mut start)?;
+    // This mark begins with that of UTF-16, so the input would be converted to other characters.
+    if start == b"\xff\xfe\0\0" {
+        let text = "it has a byte-order mark of UTF-32; convert it to UTF-8, as with `iconv`";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+    }
     let (encoding, mark) = Encoding::for_bom(&start).unwrap_or((UTF_8, 0));
     let rest = Cursor::new(start.split_off(mark)).chain(source);
 
@@ -126,6 +131,12 @@ mod tests {
             let error = lines.next().expect("an answer").expect_err("damaged").to_string();
             assert!(error.starts_with("line 2: ") && error.contains("isn't valid UTF-16"), "{error}");
         }
+    }
+
+    #[test]
+    fn utf32_is_not_taken_for_utf16() {
+        let refused = of(&b"\xff\xfe\0\0A\0\0\0"[..]).map(drop);
+        assert!(refused.is_err_and(|error| error.to_string().contains("UTF-32")));
     }
 
     #[test]
