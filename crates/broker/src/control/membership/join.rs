@@ -49,14 +49,15 @@ pub enum JoinError {
     },
     /// A new node can't join a cluster whose feature level is too low for this version.
     #[error(
-        "the cluster at {address} has feature level {level}, and this version needs level \
-         {OLDEST_LEVEL}. Finish that cluster's upgrade to 0.5.0 or later before you add this node"
+        "the cluster has feature level {level}, and this version needs level {OLDEST_LEVEL}. Finish the cluster's \
+         upgrade to 0.5.0 or later before you add this node{}",
+        registered.map(|node| format!(". Until then, remove it with `quorate node remove {node}`")).unwrap_or_default()
     )]
     OldCluster {
-        /// The address of the node that answered.
-        address: String,
         /// The cluster's feature level.
         level: u32,
+        /// The id under which the cluster has registered the node. A secured cluster tells its level only then.
+        registered: Option<NodeId>,
     },
     /// No node answered.
     #[error(
@@ -121,16 +122,10 @@ pub(crate) async fn settle(
 
     let answer = ask_with_lowest_level(env, storage, &config, &node, has_joined, invited.as_ref(), tls).await;
     let identity = match answer {
-        Ok(JoinResponse { cluster, node_id, cluster_map }) => {
-            if let Some(invited) = &invited {
-                invited.accept(NodeId::new(node_id), &cluster_map, storage, tls).await?;
-            }
-            let joined = NodeIdentity { cluster, node: NodeId::new(node_id), store_id: identity.store_id };
-            // Until the raise, an older version must be able to read the saved map.
-            if !has_joined || !ClusterMap::decode(&cluster_map).is_ok_and(|map| map.needs_raise()) {
-                storage.save_cluster_map(cluster_map).await?;
-            }
-            storage.save_identity(&joined).await?;
+        // Until the raise, the saved map must stay readable for the older version.
+        Ok(joined) if has_joined && old_level(&joined).is_some() => identity,
+        Ok(joined) => {
+            let joined = save_membership(joined, identity.store_id, invited.as_ref(), storage, tls).await?;
             if !has_joined {
                 info!(node = %joined.node, cluster = joined.cluster, "joined the cluster");
             }
@@ -151,6 +146,33 @@ pub(crate) async fn settle(
         config.node.id = identity.node;
     }
     Ok(config)
+}
+
+/// The feature level of the cluster that has answered, if it has yet to be raised.
+fn old_level(joined: &JoinResponse) -> Option<u32> {
+    ClusterMap::decode(&joined.cluster_map).ok().filter(ClusterMap::needs_raise).map(|map| map.level)
+}
+
+/// Saves the node id, the cluster map and the certificate with which the cluster has admitted this node.
+async fn save_membership(
+    joined: JoinResponse,
+    store_id: u64,
+    invited: Option<&Invited>,
+    storage: &Storage,
+    tls: &NodeTls,
+) -> Result<NodeIdentity, JoinError> {
+    let node = NodeId::new(joined.node_id);
+    if let Some(level) = old_level(&joined) {
+        return Err(JoinError::OldCluster { level, registered: Some(node) });
+    }
+
+    if let Some(invited) = invited {
+        invited.accept(node, &joined.cluster_map, storage, tls).await?;
+    }
+    let identity = NodeIdentity { cluster: joined.cluster, node, store_id };
+    storage.save_cluster_map(joined.cluster_map).await?;
+    storage.save_identity(&identity).await?;
+    Ok(identity)
 }
 
 /// Loads the data directory's identity. A new directory gets a store id, but no node id yet. The store id is saved
@@ -308,7 +330,7 @@ async fn ask(
             };
             let client = NodeServiceClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES);
             if !request.has_joined() {
-                refuse_old_cluster(client.clone(), address).await?;
+                refuse_old_cluster(client.clone()).await?;
             }
             match tokio::time::timeout(PEER_CALL_TIMEOUT, request.send(client)).await {
                 Ok(Ok(joined)) => return Ok(joined.into_inner()),
@@ -332,17 +354,15 @@ async fn ask(
     }
 }
 
-/// Fails if the node at `address` belongs to an old cluster, which would register a new node but never work with it.
+/// Fails if the called node belongs to an old cluster, which would register a new node but never work with it.
 /// Any other outcome is left to the request to join.
-async fn refuse_old_cluster(mut client: NodeServiceClient<Channel>, address: &str) -> Result<(), JoinError> {
+async fn refuse_old_cluster(mut client: NodeServiceClient<Channel>) -> Result<(), JoinError> {
     let asked = async {
         let mut maps = client.watch_map(WatchMapRequest::default()).await.ok()?.into_inner();
         ClusterMap::decode(&maps.message().await.ok()??.cluster_map).ok()
     };
     match tokio::time::timeout(PEER_CALL_TIMEOUT, asked).await {
-        Ok(Some(map)) if map.needs_raise() => {
-            Err(JoinError::OldCluster { address: address.to_owned(), level: map.level })
-        }
+        Ok(Some(map)) if map.needs_raise() => Err(JoinError::OldCluster { level: map.level, registered: None }),
         _ => Ok(()),
     }
 }

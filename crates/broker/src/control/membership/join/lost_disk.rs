@@ -20,7 +20,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tracing::{info, warn};
 
-use super::{Invited, JoinError, refuse_old_cluster};
+use super::{Invited, JoinError, refuse_old_cluster, save_membership};
 use crate::control::membership::closing;
 use crate::control::membership::invitation::Invitation;
 use crate::control::membership::registration::is_final;
@@ -84,12 +84,7 @@ pub(super) async fn rejoin(
                 return Ok(());
             };
 
-            identity = NodeIdentity { cluster: joined.cluster, node: NodeId::new(joined.node_id), store_id };
-            if let Some(invited) = &invited {
-                invited.accept(identity.node, &joined.cluster_map, storage, tls).await?;
-            }
-            storage.save_cluster_map(joined.cluster_map).await?;
-            storage.save_identity(&identity).await?;
+            identity = save_membership(joined, store_id, invited.as_ref(), storage, tls).await?;
             warn!(node = %identity.node, "the data directory was lost: joined under a new number");
         }
         // This is the original directory, or another node's, which the identity check refuses later.
@@ -136,7 +131,7 @@ async fn ask(
             let Ok(channel) = channel(env, address, None, ChannelSettings::default()) else { continue };
             let mut client = NodeServiceClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES);
             answers.push(async move {
-                refuse_old_cluster(client.clone(), address).await?;
+                refuse_old_cluster(client.clone()).await?;
                 Ok::<_, JoinError>((address.clone(), timeout(ANSWER_TIME, client.rejoin(request.clone())).await))
             });
         }
