@@ -93,7 +93,8 @@ async fn run(
                 ack.ack_ids.extend(next.ack_ids);
             }
             let settlements = settle(&router, &subscription, &request).await;
-            let response = Response::Settlements(pb::Settlements { settlements });
+            let ranges = settlements.into_iter().map(|first| pb::SettlementRange { first: Some(first), following: 0 });
+            let response = Response::SettlementRanges(pb::SettlementRanges { ranges: ranges.collect() });
             // The worker may have ended.
             let _ = events.send(StreamEvent::Response(stream, response)).await;
         }
