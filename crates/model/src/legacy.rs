@@ -2,8 +2,8 @@
 //! replayed.
 //!
 //! The metadata's state machine applies some commands differently from a certain level on. It must keep doing so, or a
-//! replica that replays its log would differ from one that has loaded a checkpoint. These levels are private, so that no
-//! other crate can depend on them.
+//! replica that replays its log would differ from one that has loaded a checkpoint. These levels are private, so that
+//! no other crate can depend on them.
 //!
 //! The readers of formats that are no longer written stand beside the state that they build, in
 //! `partition/checkpoint/legacy.rs` and `meta/formats/legacy.rs`.

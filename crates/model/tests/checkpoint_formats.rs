@@ -95,8 +95,8 @@ fn from_hex(text: &str) -> Bytes {
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
 }
 
-/// Each line of the file names a partition or the metadata. It then has a checkpoint or a cluster map as a release wrote
-/// it, and the current bytes of the same state.
+/// Each line of the file names a partition or the metadata. It then has a checkpoint or a cluster map as a release
+/// wrote it, and the current bytes of the same state.
 #[test]
 fn the_formats_of_earlier_releases_are_read_as_the_same_state() {
     let mut partition_formats = BTreeSet::new();

@@ -342,7 +342,7 @@ fn checkpoint_encodings_are_stable() {
 }
 
 #[test]
-fn setting_a_cluster_id_switches_to_newer_stable_encodings() {
+fn the_encodings_of_a_cluster_id_are_stable() {
     let set = MetaCommand::SetClusterId(ClusterId::new(0x0102));
     assert_eq!(Command::decode(&set.encode()), Ok(Command::Meta(set.clone())));
     insta::assert_snapshot!(hex(&set.encode()), @"8308fb0201");
@@ -361,10 +361,8 @@ fn setting_a_cluster_id_switches_to_newer_stable_encodings() {
         ");
     let map = machine.as_meta().unwrap().cluster_map();
     assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
-    insta::assert_snapshot!(hex(&map.encode()), @r"
-        0c010000000000000000000001fc0000010001fb020100000000000000000000
-        000000000000000000000000
-        ");
+    let golden = "0c010000000000000000000001fc0000010001fb020100000000000000000000000000000000000000000000";
+    assert_eq!(format!("{:x}", map.encode()), golden);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Whether the node should get requests: it is registered, has a cluster map, has opened its gate and its groups, reaches
-//! a majority of the metadata group, has a working disk, and isn't shutting down.
+//! Whether the node should get requests: it is registered, has a cluster map, has opened its gate and its groups,
+//! reaches a majority of the metadata group, has a working disk, and isn't shutting down.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -70,7 +70,8 @@ impl Balancer {
         if self.cluster.map.current().id.is_none() { Wake::OnChangeOrAt(next) } else { Wake::At(next) }
     }
 
-    /// Completes a new cluster's metadata or raises an old cluster's feature level, and proposes the planned steps that can begin now.
+    /// Completes a new cluster's metadata or raises an old cluster's feature level. After that, proposes the planned
+    /// steps that can begin now.
     async fn balance(&self, metadata: &RaftGroup, state: &mut State) {
         let map = self.cluster.map.current();
         if map.needs_raise() {

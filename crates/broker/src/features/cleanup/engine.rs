@@ -17,11 +17,11 @@ use quorate_model::meta::unhandled::{UNHANDLED_MS, Unhandled};
 use quorate_model::partition::jobs::Handled;
 use quorate_model::partition::rewrite::FAILURES_MAX;
 use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionMachine, TopicState};
+use quorate_proto::time::timestamp;
 use quorate_proto::v1;
 use tokio::time::Instant;
 
 use crate::features::tier::engine::status::TierStatuses;
-use crate::log::convert::timestamp;
 
 /// For how long the status reports removed unhandled messages, counted from their announcement. They are removed a day
 /// after it by default, so the report lasts about a week.

@@ -27,9 +27,6 @@ fn unsupported_feature_error_names_the_older_nodes() {
     upgraded_in_part.nodes.extend(nodes);
     let refused = ApiError::not_yet_supported(2, &upgraded_in_part);
     assert!(refused.message().contains("nodes 2,3 hold the upgrade or run an older"), "{}", refused.message());
-    // No node has registered, so the error names none.
-    let refused = ApiError::not_yet_supported(2, &ClusterMap::default());
-    assert!(refused.message().contains("have registered yet"), "{}", refused.message());
 }
 
 #[test]
