@@ -69,15 +69,16 @@ COLUMNS = [
     ("route",),
     ("dead_letter",),
 ]
+# A compacted topic can't become a dead-letter topic. The broker's unit tests cover stored policies that name one.
 TABLE = {
     "size":                (TOO_LARGE,   TOO_LARGE,   TOO_LARGE, KAFKA_TOO_LARGE, FAILS,       STORED),
     "delay":               (LONG_DELAY,  LONG_DELAY,  NEVER,     NEVER,           NO_DELAY,    NO_DELAY),
     "tier-priority":       (BAD_OPTIONS, NEVER,       NEVER,     NEVER,           NO_PRIORITY, NO_PRIORITY),
     "tier-delay":          (BAD_OPTIONS, NEVER,       NEVER,     NEVER,           NO_DELAY,    NO_DELAY),
-    "compaction-key":      (NO_KEY,      NEVER,       NEVER,     KAFKA_INVALID,   FAILS,       STORED),
-    "compaction-priority": (BAD_OPTIONS, BAD_OPTIONS, NEVER,     NEVER,           FAILS,       STORED),
-    "compaction-delay":    (BAD_OPTIONS, BAD_OPTIONS, NEVER,     NEVER,           NO_DELAY,    NO_DELAY),
-    "compaction-expiry":   (BAD_OPTIONS, BAD_OPTIONS, NEVER,     NEVER,           FAILS,       NO_EXPIRY),
+    "compaction-key":      (NO_KEY,      NEVER,       NEVER,     KAFKA_INVALID,   FAILS,       NEVER),
+    "compaction-priority": (BAD_OPTIONS, BAD_OPTIONS, NEVER,     NEVER,           FAILS,       NEVER),
+    "compaction-delay":    (BAD_OPTIONS, BAD_OPTIONS, NEVER,     NEVER,           NO_DELAY,    NEVER),
+    "compaction-expiry":   (BAD_OPTIONS, BAD_OPTIONS, NEVER,     NEVER,           FAILS,       NEVER),
     "placement-keyed":     (MISPLACED,   NEVER,       NEVER,     KAFKA_INVALID,   BY_KEY,      BY_KEY),
     "placement-murmur2":   (MISPLACED,   NEVER,       NEVER,     STORED,          BY_KEY,      BY_KEY),
     "schema":              (MISMATCH,    MISMATCH,    MISMATCH,  KAFKA_INVALID,   FAILS,       STORED),
@@ -235,13 +236,13 @@ def test_a_message_that_breaks_a_rule(origins: Origins, name: str, origin: str, 
 
 
 @pytest.mark.parametrize("origin", ["batch", "transaction", "append"])
-def test_a_released_client_loses_no_valid_message_to_a_long_delay(origins: Origins, origin: str) -> None:
+def test_one_long_delay_refuses_the_whole_request(origins: Origins, origin: str) -> None:
     topic = origins.create({"keyed": True, "retention": Retention(age=HOUR)})
 
     def send(*delays: int | None) -> None:
         messages = [Message(VALID, ordering_key=KEY, delay=delay) for delay in delays]
         if origin == "batch":
-            # Unlike the client's calls, this one doesn't name its cluster.
+            # A plain gRPC client sends none of the SDK's headers.
             with grpc.insecure_channel(origins.server, [("grpc.enable_http_proxy", 0)]) as channel:
                 stub = publisher_pb2_grpc.PublisherServiceStub(channel)
                 check(next(stub.PublishStream(iter([batch_of(topic, messages)]), timeout=TIMEOUT)))
@@ -253,7 +254,7 @@ def test_a_released_client_loses_no_valid_message_to_a_long_delay(origins: Origi
             request = v1.AppendToStreamRequest(topic=topic.name, key=KEY, expected_version="any", events=events)
             origins.client.call(request, v1.AppendToStreamResponse)
 
-    assert refusal_of(lambda: send(2 * HOUR, 2 * HOUR)) == LONG_DELAY
-    send(None, 2 * HOUR)
+    assert refusal_of(lambda: send(None, 2 * HOUR)) == LONG_DELAY
+    send(None)
     eventually(lambda: origins.read(topic.name), seconds=TIMEOUT)
-    assert [it.message.HasField("deliver_at") for it in origins.read(topic.name)] == [False, True]
+    assert [it.message.HasField("deliver_at") for it in origins.read(topic.name)] == [False]
