@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::nodes::{FIXTURES, Nodes};
 
-/// Fields that a restore assigns anew.
+/// Fields to which a restore gives new values.
 const ASSIGNED_BY_RESTORE: [&str; 3] = ["etag", "subscription_id", "topic_id"];
 
 /// Fields whose keys are the user's data, so that a further key is a difference.

@@ -50,7 +50,7 @@ pub enum OldClusterError {
     },
 }
 
-/// What a running node of the cluster has answered.
+/// The feature levels that a running node of the cluster reports.
 struct Answer {
     node: NodeId,
     /// The feature level of its version; 0 if that version is too old to say.
