@@ -17,9 +17,13 @@ def submit(case: Case, caller: Program, data: str) -> str:
     return f"{data} 1 {message_id}"
 
 
+def unfinished_tasks(case: Case) -> int:
+    return replace(case, name=f"{case.name}.task.job").count("backlog_messages")
+
+
 def finished_tasks(case: Case, server: Program) -> list[str]:
     """Stops a server once no task is left, and returns the lines of its tasks."""
-    server.until(lambda: replace(case, name=f"{case.name}.task.job").count("backlog_messages") == 0)
+    server.until(lambda: unfinished_tasks(case) == 0)
     return sorted(line for line in server.stop() if line != "ready")
 
 
@@ -36,7 +40,8 @@ def test_a_task_is_delivered_after_its_subscription_was_deleted(case: Case) -> N
 def test_a_running_worker_repeats_no_finished_task_after_a_deletion(case: Case) -> None:
     caller, server = case.caller(), case.serve()
     first = submit(case, caller, "a")
-    server.until(lambda: first in server.lines)
+    # A handler prints its line before the task is acknowledged, and only then is the task finished.
+    server.until(lambda: first in server.lines and unfinished_tasks(case) == 0)
     case.client.subscriptions.delete(f"{case.name}.task.job")
     second = submit(case, caller, "b")
     assert finished_tasks(case, server) == [first, second]
