@@ -17,7 +17,7 @@ def submit(case: Case, caller: Program, data: str) -> str:
     return f"{data} 1 {message_id}"
 
 
-def unfinished_tasks(case: Case) -> int:
+def unfinished_tasks(case: Case) -> int | None:
     return replace(case, name=f"{case.name}.task.job").count("backlog_messages")
 
 
