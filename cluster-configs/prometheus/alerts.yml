@@ -87,7 +87,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, or will be within a day"
           description: Publishing stops before it is full.
-          action: Shorten retention with `quorate topic update`, enlarge the disk, or add a node.
+          action: Drain backlogs, shorten retention with `quorate topic update`, enlarge the disk, or add a node.
           runbook: docs/operating/alerts.md#quoratediskfull
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratediskfull{{ end }}
@@ -208,7 +208,7 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratelimitreached{{ end }}
 
-      # quorate.redrive.* only records which dead letters were redriven. The range covers an age that is briefly NaN.
+      # quorate.redrive.* holds dead letters, which have their own alert. The range covers an age that is briefly NaN.
       - alert: QuorateBacklog
         expr: max by (subscription, topic) (max_over_time(quorate_subscription_oldest_unacknowledged_seconds{job="quorate", subscription!~"quorate[.]redrive[.].*"}[1m])) > 900
         for: 5m
@@ -323,8 +323,8 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "Topic {{ $labels.topic }} has, or has removed, jobs or dead letters that nobody has handled"
-          action: Run `quorate diagnose backlog` within a day. It names the command that gets them back.
+          summary: "Topic {{ $labels.topic }} has jobs that no subscription takes"
+          action: Run `quorate diagnose backlog`. Create a subscription that takes them, or let the queue drop them.
           runbook: docs/operating/alerts.md#quoratemessagesunhandled
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratemessagesunhandled{{ end }}

@@ -176,7 +176,7 @@ tests:
             exp_annotations:
               summary: 'The disk of b1 is full, or will be within a day'
               description: 'Publishing stops before it is full.'
-              action: Shorten retention with `quorate topic update`, enlarge the disk, or add a node.
+              action: Drain backlogs, shorten retention with `quorate topic update`, enlarge the disk, or add a node.
               runbook: docs/operating/alerts.md#quoratediskfull
               runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratediskfull
 
@@ -195,7 +195,7 @@ tests:
             exp_annotations:
               summary: 'The disk of b1 is full, or will be within a day'
               description: 'Publishing stops before it is full.'
-              action: Shorten retention with `quorate topic update`, enlarge the disk, or add a node.
+              action: Drain backlogs, shorten retention with `quorate topic update`, enlarge the disk, or add a node.
               runbook: docs/operating/alerts.md#quoratediskfull
               runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratediskfull
 
@@ -222,7 +222,7 @@ tests:
             exp_annotations:
               summary: The disk of b1 is full, or will be within a day
               description: Publishing stops before it is full.
-              action: Shorten retention with `quorate topic update`, enlarge the disk, or add a node.
+              action: Drain backlogs, shorten retention with `quorate topic update`, enlarge the disk, or add a node.
               runbook: docs/operating/alerts.md#quoratediskfull
               runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratediskfull
 
@@ -1131,8 +1131,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, topic: jobs }
             exp_annotations:
-              summary: Topic jobs has, or has removed, jobs or dead letters that nobody has handled
-              action: Run `quorate diagnose backlog` within a day. It names the command that gets them back.
+              summary: Topic jobs has jobs that no subscription takes
+              action: Run `quorate diagnose backlog`. Create a subscription that takes them, or let the queue drop them.
               runbook: docs/operating/alerts.md#quoratemessagesunhandled
               runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratemessagesunhandled
 
@@ -1143,8 +1143,6 @@ tests:
         values: '1x8 0x20'
       - series: 'quorate_topic_unhandled_reported_partitions{job="quorate", instance="b1", topic="events"}'
         values: '0x28'
-      - series: 'quorate_topic_unhandled_removed_total{job="quorate", instance="b1", topic="events"}'
-        values: '0+100x28'
     alert_rule_test:
       - alertname: QuorateMessagesUnhandled
         eval_time: 6m

@@ -63,7 +63,7 @@ func setUpOn(t *testing.T, on *quoratetest.Cluster, options ...quorate.Option) *
 		}
 		for _, subscription := range must(admin.Subscriptions(ctx, "")) {
 			if strings.HasPrefix(subscription.Name, f.name) {
-				f.ok(admin.DeleteSubscription(ctx, subscription.Name))
+				f.ok(admin.DeleteSubscription(ctx, subscription.Name, quorate.Force()))
 			}
 		}
 		for _, topic := range must(admin.Topics(ctx)) {

@@ -44,6 +44,23 @@ func TestASubscriptionWithoutAStartGetsTheUnhandledJobsOfAQueue(t *testing.T) {
 	f.equal(f.finishJobs(f.name, 1), []string{"e"})
 }
 
+func TestOnlyForceDropsABacklog(t *testing.T) {
+	f := setUp(t)
+	second := f.name + "second"
+	f.topic(quorate.WithQueue(true))
+	f.subscribe()
+	must(f.client.CreateSubscription(f.ctx, second, f.name))
+	f.publish(text("a"), text("b"))
+	f.fails(f.client.DeleteSubscription(f.ctx, second), quorate.ErrWouldDropMessages)
+	f.ok(f.client.DeleteSubscription(f.ctx, second, quorate.Force()))
+
+	later := quorate.AtTime(time.Now().Add(time.Hour))
+	f.ok(f.client.SeekSubscription(f.ctx, f.name, later))
+	f.awaitBacklog(2)
+	f.ok(f.client.SeekSubscription(f.ctx, f.name, later, quorate.Force()))
+	f.awaitBacklog(0)
+}
+
 func TestARouteGetsWaitingJobsAndIsNamedWhenItsTopicIsDeleted(t *testing.T) {
 	f := setUp(t)
 	route, destination := f.name+"route", f.name+"out"
@@ -60,7 +77,7 @@ func TestARouteGetsWaitingJobsAndIsNamedWhenItsTopicIsDeleted(t *testing.T) {
 	f.fails(errorOf(f.client.DeleteTopicAndList(f.ctx, f.name)), quorate.ErrTopicNotFound)
 }
 
-func TestUnhandledJobsAreKeptOrCounted(t *testing.T) {
+func TestUnhandledJobsStayUntilTheQueueDropsThem(t *testing.T) {
 	f := setUp(t)
 	f.topic(quorate.WithQueue(true), quorate.WithAcknowledgedRetention(0), quorate.WithUnhandled(quorate.UnhandledKeep))
 	f.equal(must(f.client.Topic(f.ctx, f.name)).Unhandled, "keep")
@@ -69,12 +86,11 @@ func TestUnhandledJobsAreKeptOrCounted(t *testing.T) {
 	other := quorate.Message{Attributes: map[string]string{"kind": "fax"}}
 	f.publish(other, other)
 	f.eventually("the jobs are reported", func() bool { return f.cleanup().GetUnhandled().GetMessages() == 2 })
-	kept := f.cleanup().Unhandled
-	f.equal([]any{kept.Reported, kept.RemovalTime == nil, kept.RemovedMessages}, []any{true, true, uint64(0)})
 
 	f.equal(must(f.client.UpdateTopic(f.ctx, f.name, quorate.WithUnhandled(quorate.UnhandledDrop))).Unhandled, "drop")
-	f.eventually("the jobs are removed", func() bool { return f.cleanup().GetUnhandled().GetRemovedMessages() == 2 })
-	f.equal(f.cleanup().Unhandled.Reported, false)
+	f.eventually("the jobs are removed", func() bool {
+		return must(f.client.Topic(f.ctx, f.name)).PartitionStatus[0].GetLogStartOffset() == 2
+	})
 
 	due := time.Now().Add(time.Hour).Truncate(time.Second)
 	f.publish(quorate.Message{Attributes: map[string]string{"kind": "mail"}, DeliverAt: due})

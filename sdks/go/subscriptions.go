@@ -2,6 +2,7 @@ package quorate
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -95,7 +96,7 @@ func Ordered() SubscriptionOption {
 }
 
 // StartingAt sets where a new subscription starts. Without it, the subscription gets new messages. In a queue, it also
-// gets the jobs that nobody has handled, except those that a subscription with the same filter, or with none, needs.
+// gets the jobs that nobody has handled.
 func StartingAt(start Position) SubscriptionOption {
 	return SubscriptionOption{"start", func(r *pb.CreateSubscriptionRequest) { r.Start = start.toWire() }}
 }
@@ -202,7 +203,7 @@ type DeadLetters struct {
 // Redriven counts the dead letters of [Client.Redrive].
 type Redriven struct {
 	Redriven    int // Their messages are delivered again.
-	Unavailable int // Their messages are gone, such as by retention.
+	Unavailable int // They can't be redriven, and stay.
 }
 
 // Redrive delivers a subscription's dead-lettered messages again, to that subscription only, with attempt 1. It waits
@@ -223,15 +224,24 @@ func (c *Client) Redrive(ctx context.Context, name string, which DeadLetters) (t
 	}
 }
 
-// SeekSubscription marks all messages before a position as acknowledged, and all later ones as unacknowledged.
-func (c *Client) SeekSubscription(ctx context.Context, name string, to Position) error {
-	request := &pb.SeekSubscriptionRequest{Name: name, Position: to.toWire()}
+// DropOption lets a call drop messages that a subscription has yet to finish.
+type DropOption struct{ force bool }
+
+// Force lets [Client.SeekSubscription] and [Client.DeleteSubscription] drop unfinished messages.
+func Force() DropOption { return DropOption{force: true} }
+
+// SeekSubscription marks all messages before a position as acknowledged, and all later ones as unacknowledged. A seek
+// to a time keeps the earlier messages that the subscription has yet to finish, unless the options include [Force].
+func (c *Client) SeekSubscription(ctx context.Context, name string, to Position, options ...DropOption) error {
+	request := &pb.SeekSubscriptionRequest{Name: name, Position: to.toWire(), Force: slices.Contains(options, Force())}
 	_, err := c.subscriptionService().SeekSubscription(ctx, request)
 	return err
 }
 
-// DeleteSubscription deletes a subscription.
-func (c *Client) DeleteSubscription(ctx context.Context, name string) error {
-	_, err := c.subscriptionService().DeleteSubscription(ctx, &pb.DeleteSubscriptionRequest{Name: name})
+// DeleteSubscription deletes a subscription. Without [Force], it fails with [ErrWouldDropMessages] if the subscription
+// has a backlog in a queue that has another subscription, or that drops unhandled jobs.
+func (c *Client) DeleteSubscription(ctx context.Context, name string, options ...DropOption) error {
+	request := &pb.DeleteSubscriptionRequest{Name: name, Force: slices.Contains(options, Force())}
+	_, err := c.subscriptionService().DeleteSubscription(ctx, request)
 	return err
 }

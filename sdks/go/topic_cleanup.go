@@ -10,25 +10,23 @@ import (
 	pb "example.com/quorate/sdks/go/quoratev1"
 )
 
-// WithQueue sets whether a topic is a queue. A queue never removes a message that a subscription needs. It has no limit
-// on age, and at the size of [WithRetention] a partition refuses publishers with [ErrQueueFull].
+// WithQueue sets whether a topic is a queue. A queue keeps each job until it is handled. It has no limit on age, and at
+// the size of [WithRetention] a partition refuses publishers with [ErrQueueFull]. This can change only while the topic
+// is empty.
 func WithQueue(isQueue bool) TopicOption {
 	return TopicOption{"queue", func(t *pb.Topic) { t.Queue = isQueue }}
 }
 
-// Unhandled is what a queue does with a job that nobody has handled, and that no subscription takes. Its removal is
-// always counted. In the result of [Client.Topic], the field Unhandled has the setting, and each partition's
-// Cleanup.Unhandled has the counts.
+// Unhandled is what a queue does with a job that nobody has handled, and that no subscription takes. In the result of
+// [Client.Topic], the field Unhandled has the setting, and each partition's Cleanup.Unhandled counts such jobs.
 type Unhandled string
 
 const (
-	// UnhandledReport reports the job, and removes it after a day, or after an acknowledged retention below 1 h. It is
-	// the default.
-	UnhandledReport Unhandled = "report"
-	// UnhandledKeep reports the job, and keeps it. It counts towards the queue's limits.
+	// UnhandledKeep reports the job, and keeps it. It counts towards the queue's limits. This is the default.
 	UnhandledKeep Unhandled = "keep"
-	// UnhandledDrop removes the job like an acknowledged one, without a report. In a dead-letter topic, it ends the
-	// reports.
+	// UnhandledReport means the same as [UnhandledKeep].
+	UnhandledReport Unhandled = "report"
+	// UnhandledDrop removes the job like an acknowledged one, without a report.
 	UnhandledDrop Unhandled = "drop"
 )
 
@@ -38,8 +36,8 @@ func WithUnhandled(action Unhandled) TopicOption {
 }
 
 // WithAcknowledgedRetention removes messages of this age once no subscription needs them, and outside a queue no
-// earlier one either. With 0 they may be removed at once. A topic without a subscription removes nothing for this
-// reason.
+// earlier one either. With 0 they may be removed at once. A topic without a subscription keeps them for at least
+// seven days. A new topic gets seven days, unless it is keyed, is compacted or has [WithRetention].
 func WithAcknowledgedRetention(age time.Duration) TopicOption {
 	return TopicOption{"acknowledged_retention", func(t *pb.Topic) { t.AcknowledgedRetention = durationpb.New(age) }}
 }
@@ -122,7 +120,7 @@ func (c *Client) warnOfOtherKind(existing *pb.Topic, options []TopicOption) {
 				"topic", wanted.Name, "difference", difference)
 		}
 	}
-	warn("queue", wanted.Queue && !existing.GetQueue(), "it isn't a queue, so retention can delete unfinished jobs")
+	warn("queue", wanted.Queue && !existing.GetQueue(), "it isn't a queue")
 	warn("queue", !wanted.Queue && existing.GetQueue(), "it is a queue")
 
 	isCompacted := existing.GetCompaction() != nil

@@ -27,7 +27,9 @@ func WithReplicas(count uint32) TopicOption {
 	return TopicOption{"replication_factor", func(t *pb.Topic) { t.ReplicationFactor = &count }}
 }
 
-// WithRetention sets the age and size beyond which the oldest messages may be removed. 0 means no limit.
+// WithRetention sets the age and size beyond which the oldest messages may be removed, even unacknowledged. 0 means no
+// limit. It replaces the seven days for which a new topic keeps acknowledged messages, unless
+// [WithAcknowledgedRetention] names them.
 func WithRetention(age time.Duration, bytes uint64) TopicOption {
 	return TopicOption{"retention", func(t *pb.Topic) {
 		t.Retention = &pb.Retention{}

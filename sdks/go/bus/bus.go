@@ -148,7 +148,7 @@ func (b *Bus) ensureTopics(ctx context.Context) error {
 			return err
 		}
 	}
-	// In a queue, retention removes no task before it has run. A failed task can be redriven for seven days.
+	// A queue keeps a task even while it has no subscription. A task's state can be looked up for seven days.
 	kept := quorate.WithAcknowledgedRetention(7 * 24 * time.Hour)
 	return b.client.EnsureTopic(ctx, b.topic(task), partitions, quorate.WithQueue(true), kept)
 }

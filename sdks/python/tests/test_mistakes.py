@@ -86,7 +86,7 @@ def test_a_schema_may_be_a_dict_unless_it_is_protobuf(quorate_clean_client: Clie
 @pytest.mark.parametrize(
     ("existing", "wanted", "warning"),
     [
-        ({}, {"queue": True}, "isn't a queue, so retention can delete unfinished jobs"),
+        ({}, {"queue": True}, "isn't a queue"),
         ({"queue": True}, {"queue": False}, "is a queue"),
         ({}, {"compaction": Compaction()}, "isn't compacted"),
         ({"compaction": Compaction()}, {"compaction": None}, "is compacted, so it keeps only each key's last message"),

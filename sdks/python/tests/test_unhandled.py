@@ -1,5 +1,6 @@
 """The jobs of a queue that nobody has handled."""
 
+from datetime import UTC, datetime, timedelta
 from queue import Queue
 
 import pytest
@@ -21,12 +22,24 @@ def waiting(client: Client) -> None:
     publish(client, 3)
 
 
-def test_the_first_subscription_of_a_queue_gets_the_waiting_jobs(client: Client, waiting: None) -> None:
+def test_each_subscription_of_a_queue_gets_the_waiting_jobs(client: Client, waiting: None) -> None:
     client.subscriptions.create("workers", "jobs")
     client.subscriptions.create("second", "jobs")
-    assert [status(client, it, "backlog_messages") for it in ("workers", "second")] == [3, 0]
-    with client.subscriber("workers") as deliveries:
-        assert sorted(next(deliveries).json() for _ in range(3)) == [0, 1, 2]
+    assert [status(client, it, "backlog_messages") for it in ("workers", "second")] == [3, 3]
+
+    with fails("WOULD_DROP_MESSAGES"):
+        client.subscriptions.delete("second")
+    client.subscriptions.delete("second", force=True)
+    assert [it.name for it in client.subscriptions.list("jobs")] == ["workers"]
+
+
+def test_a_seek_to_a_time_skips_waiting_jobs_only_with_force(client: Client, waiting: None) -> None:
+    client.subscriptions.create("workers", "jobs")
+    later = datetime.now(UTC) + timedelta(hours=1)
+    client.subscriptions.seek("workers", later)
+    assert status(client, "workers", "backlog_messages") == 3
+    client.subscriptions.seek("workers", later, force=True)
+    assert status(client, "workers", "backlog_messages") == 0
 
 
 @on_event_loop
@@ -43,21 +56,21 @@ def test_an_explicit_start_leaves_the_waiting_jobs_and_they_are_reported(client:
     assert status(client, "workers", "backlog_messages") == 0
     until(lambda: cleanup(client).unhandled.messages == 3)
     unhandled = cleanup(client).unhandled
-    assert (unhandled.first_offset, unhandled.reported, unhandled.HasField("removal_time")) == (0, True, True)
+    assert (unhandled.first_offset, unhandled.reported) == (0, True)
     client.subscriptions.create("from-zero", "jobs", start=0)
     assert status(client, "from-zero", "backlog_messages") == 3
 
 
-def test_kept_jobs_stay_and_dropped_ones_are_counted(client: Client) -> None:
-    assert client.topics.create("jobs", queue=True, acknowledged_retention=0, unhandled="keep").unhandled == "keep"
+def test_unhandled_jobs_stay_until_the_queue_drops_them(client: Client) -> None:
+    assert client.topics.create("jobs", queue=True, acknowledged_retention=0).unhandled == "keep"
     publish(client, 3)
     client.subscriptions.create("workers", "jobs", start="latest")
     until(lambda: cleanup(client).blocked_by == "unhandled")
     assert client.topics.update("jobs", labels={"a": "b"}).unhandled == "keep"
     assert len(texts(client, "jobs")) == 3
     assert client.topics.update("jobs", unhandled="drop").unhandled == "drop"
-    until(lambda: cleanup(client).unhandled.removed_messages == 3)
-    assert client.topics.update("jobs", unhandled=None).unhandled == "report"
+    until(lambda: client.topics.get("jobs").partition_status[0].log_start_offset == 3)
+    assert client.topics.update("jobs", unhandled="report").unhandled == "keep"
     with fails("INVALID_ARGUMENT"):
         client.topics.update("jobs", unhandled="hold")  # type: ignore[arg-type]
     with fails("INVALID_ARGUMENT"):
@@ -93,9 +106,7 @@ def test_a_bus_repeats_no_finished_task_and_loses_none_when_its_subscription_is_
     assert work_until_idle() == ["earlier", "later"]
 
 
-@pytest.mark.parametrize("queue", [False, True])
-def test_a_new_service_gets_only_new_events(client: Client, queue: bool) -> None:
-    client.topics.create("shop.events", queue=queue)
+def test_a_new_service_gets_only_new_events(client: Client) -> None:
     bus, seen = client.bus("shop", "billing", concurrency=1), Queue[str]()
     bus.publish_event("placed", "old")
     bus.register_event_handler("placed", seen.put)

@@ -30,7 +30,7 @@ class Exponential:
 
 @dataclass(frozen=True)
 class Retention:
-    """Limits beyond which a topic's oldest messages may be removed. `None` sets no limit."""
+    """Limits beyond which a topic's oldest messages may be removed, even unacknowledged. `None` sets no limit."""
 
     age: Seconds | None = None
     bytes: int | None = None
@@ -107,7 +107,7 @@ class Push:
 
 @dataclass(frozen=True)
 class Redriven:
-    """The dead letters whose messages are delivered again, and those whose messages are gone, such as by retention."""
+    """The dead letters whose messages are delivered again, and those that can't be redriven and stay."""
 
     redriven: int
     unavailable: int
@@ -123,17 +123,18 @@ class TopicSettings(TypedDict, total=False):
     Attributes:
         partitions: 1 to 1,000. Default 1. Adding partitions changes which partition a key maps to.
         replication_factor: Default 3, or 1 in a cluster of fewer than three nodes.
-        retention: Default: that of the cluster, usually seven days, or forever for a keyed topic.
+        retention: Default: that of the cluster, usually no limit. It replaces the default `acknowledged_retention`, so
+            pass that too if acknowledged messages should still go after seven days.
         max_message_bytes: At most 16 MiB. Default 1 MiB.
         deduplication_window: How long a repeated deduplication id is recognised, 1 s to 7 days. Default ten minutes.
         labels: At most 64.
-        queue: A queue never removes a message that a subscription needs. It has no limit on age, and at its limit on
-            bytes or messages it refuses publishers with `QUEUE_FULL`.
+        queue: A queue keeps each job until it is handled. It has no limit on age, and at its limit on bytes or messages
+            it refuses publishers with `QUEUE_FULL`. This can change only while the topic is empty.
         acknowledged_retention: The age at which a message is removed, once no subscription needs it, and outside a
-            queue no earlier one either. Default: one hour in a queue, and never in another topic.
-        unhandled: What a queue does with a job that no subscription takes. "report", the default, reports it, and
-            removes it after a day, or after an `acknowledged_retention` below an hour. "keep" reports and keeps it,
-            and it counts towards the limits. "drop" removes it like an acknowledged one.
+            queue no earlier one either. A new topic gets seven days, unless it is keyed, is compacted or sets
+            `retention`. `None` is one hour in a queue, and never in another topic.
+        unhandled: What a queue does with a job that no subscription takes. "keep", the default, reports and keeps it,
+            and it counts towards the limits. "report" means the same. "drop" removes it like an acknowledged one.
         compaction: By default there is none. A new topic with compaction has no retention limits unless it sets some.
         local_retention: By default all messages stay on the nodes. Not for keyed or compacted topics. Removing it
             moves nothing back.
@@ -366,14 +367,21 @@ class AsyncSubscriptions:
             elif not page.next_page_token:
                 return total
 
-    async def seek(self, name: str, start: Start) -> None:
-        """Moves a subscription: messages before `start` become settled, and all later ones are delivered again."""
-        request = v1.SeekSubscriptionRequest(name=name, position=position(start), request_id=request_id())
+    async def seek(self, name: str, start: Start, *, force: bool = False) -> None:
+        """Moves a subscription: messages from `start` on are delivered again, and earlier ones become settled.
+
+        A seek to a time keeps the earlier messages that the subscription has yet to finish, unless `force` is set.
+        """
+        request = v1.SeekSubscriptionRequest(name=name, position=position(start), force=force, request_id=request_id())
         await self._cluster.call(request, v1.SeekSubscriptionResponse)
 
-    async def delete(self, name: str) -> None:
-        """Deletes a subscription. Its topic keeps the messages."""
-        request = v1.DeleteSubscriptionRequest(name=name, request_id=request_id())
+    async def delete(self, name: str, *, force: bool = False) -> None:
+        """Deletes a subscription. Its topic keeps the messages.
+
+        Without `force`, it fails with `WOULD_DROP_MESSAGES` if it has a backlog in a queue that has another
+        subscription, or that drops unhandled jobs.
+        """
+        request = v1.DeleteSubscriptionRequest(name=name, force=force, request_id=request_id())
         await self._cluster.call(request, v1.DeleteSubscriptionResponse)
 
 
@@ -471,7 +479,7 @@ def _kind_differences(settings: TopicSettings, existing: v1.Topic) -> list[str]:
     """Describes how an existing topic differs from the kind that the settings ask for."""
     differences = []
     if "queue" in settings and bool(settings["queue"]) != existing.queue:
-        differences.append("is a queue" if existing.queue else "isn't a queue, so retention can delete unfinished jobs")
+        differences.append("is a queue" if existing.queue else "isn't a queue")
 
     is_compacted = existing.HasField("compaction")
     if "compaction" in settings and (settings["compaction"] is not None) != is_compacted:

@@ -48,7 +48,7 @@ class BusResources:
             return self._topic_ids[kind]
 
     async def _create_topic(self, name: str, *, keyed: bool = False, queue: bool = False) -> None:
-        # A failed task can be redriven for seven days. An operator may have made the other topics queues too.
+        # A task's state can be looked up for seven days. An operator may have made the other topics queues too.
         settings = TopicSettings(queue=True, acknowledged_retention=7 * 24 * 3600) if queue else TopicSettings()
         settings["partitions"] = self._partitions
         await self._client.topics.create(name, keyed=keyed, if_missing=True, **settings)
@@ -70,8 +70,6 @@ class BusResources:
         found = await self._client.subscriptions.create(
             f"{self._name}.task.{name}" if kind == "task" else f"{self._name}.{self._service}.on.{name}",
             f"{self._name}.{kind}s",
-            # A new service gets no earlier events, even if their topic is a queue.
-            start="latest" if kind == "event" else None,
             filter=f'attributes.{kind} == "{name}"',
             ordered=ordered,
             retry=own.get("retry", self._retry),

@@ -72,7 +72,7 @@ def _delete_resources(cluster: DevCluster) -> None:
         _discard_half_messages(client)
         # Subscriptions go first, because a topic that gets their dead letters can't be deleted.
         for subscription in client.subscriptions.list():
-            client.subscriptions.delete(subscription.name)
+            client.subscriptions.delete(subscription.name, force=True)
         for topic in client.topics.list():
             if topic.name != "_audit" and not topic.name.startswith("_quorate"):
                 client.topics.delete(topic.name)
