@@ -320,6 +320,12 @@ impl Session {
         let key = self.fairness_key();
         let _share =
             self.broker.access.fair_share(&key, request.bytes())?.paced(self.paced_batch(&key, request.bytes()));
-        self.broker.transactions.commit(primary, request, routing, deadline).await
+        let committed = self.broker.transactions.commit(primary, request, routing, deadline).await;
+        committed.map_err(|error| self.name_backlog(error))
+    }
+
+    /// See [`Caller::name_backlog`].
+    fn name_backlog(&self, error: ApiError) -> ApiError {
+        self.caller.name_backlog(&self.cluster.map.current(), error)
     }
 }

@@ -8,9 +8,11 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
 use openraft::vote::leader_id_std::CommittedLeaderId;
 use quorate_model::PartitionCommand;
+use quorate_model::partition::subscription::DeadLetterOutbox;
 use quorate_proto::internal as wire;
 use quorate_storage::{EntryId, EntryKind, LogEntry, StorePosition};
 
+use crate::detection::space::DiskLevel;
 use crate::types::{Command, Entry, LogId, Member, Membership, StoredMembership, Vote};
 
 const FORMAT_VERSION: u8 = 1;
@@ -187,12 +189,18 @@ pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     }
 }
 
-/// Whether an entry holds messages of a partition: newly published ones, or a large block that a rewrite has copied.
-pub(crate) fn is_append(entry: &wire::Entry) -> bool {
+/// Whether a follower with a full disk refuses an entry. Dead letters and the blocks that a rewrite has copied lead to
+/// free space, so they may use a part of the reserve.
+pub(crate) fn is_refused_at(entry: &wire::Entry, level: DiskLevel) -> bool {
     let kind = u8::try_from(entry.kind).ok().and_then(EntryKind::from_byte);
-    // The other steps of a rewrite are small, and may free space.
+    // The other steps of a rewrite are small.
     let is_block = PartitionCommand::is_cleanup(&entry.body) && entry.body.len() > 16 << 10;
-    kind == Some(EntryKind::Command) && (PartitionCommand::is_append(&entry.body) || is_block)
+    let is_refused = if is_block || DeadLetterOutbox::is_letter(&entry.body) {
+        level == DiskLevel::Exhausted
+    } else {
+        PartitionCommand::is_append(&entry.body)
+    };
+    kind == Some(EntryKind::Command) && is_refused
 }
 
 pub(crate) fn wire_to_entry(entry: wire::Entry) -> io::Result<Entry> {

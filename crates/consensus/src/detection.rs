@@ -22,6 +22,7 @@ mod disk;
 mod elections;
 #[cfg(test)]
 mod elections_tests;
+pub(crate) mod space;
 mod suspicions;
 #[cfg(test)]
 mod suspicions_tests;

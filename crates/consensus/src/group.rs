@@ -26,6 +26,7 @@ use openraft::errors::{ClientWriteError, Fatal, ForwardToLeader, LinearizableRea
 use openraft::impls::ProgressResponder;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::{Mutex, RwLock};
+use quorate_model::partition::subscription::DeadLetterOutbox;
 use quorate_model::{ClusterMap, GroupId, NodeId, PartitionCommand, PartitionMachine, Replica, ReplicaId, Reply};
 use quorate_storage::{EntryId, RaftLog, RecordReader, StateStore};
 use tokio::sync::watch;
@@ -33,7 +34,7 @@ use tokio::time::Instant;
 
 pub use errors::{ProposeError, ReadError};
 pub use leadership::{BeforeTransfer, PreparedTransfer, TransferError};
-pub use queue::{Counted, Exempt, QueueLimits};
+pub use queue::{BacklogLimit, Counted, Exempt, QueueLimits};
 pub use reading::Piece;
 pub use replicas::{Change, ChangeError, Incoming};
 pub use status::{Counts, GroupStatus, Leadership, Marks, Progress};
@@ -261,19 +262,28 @@ impl RaftGroup {
 
     /// Refuses appends if this node's disk is nearly full, or if no majority of the voters has free space: a node with
     /// a full disk can't even restart. Other commands are accepted, because they are small and may free space.
-    fn check_disk_space(&self, command: &[u8]) -> Result<(), ProposeError> {
+    ///
+    /// A dead letter may use a part of the reserve, because its original can't be freed before it is stored.
+    fn check_disk_space(&self, command: &Bytes) -> Result<(), ProposeError> {
         if !PartitionCommand::is_append(command) {
             return Ok(());
         }
-        let me = self.inner.peers.me().node;
-        if self.inner.peers.has_low_disk() {
-            return Err(ProposeError::DiskFull { node: NodeId::new(me) });
+        let peers = &self.inner.peers;
+        let detector = peers.detector();
+        let me = peers.me().node;
+        let is_up = |node| peers.is_reachable(NodeId::new(node));
+        let blocking =
+            if peers.has_low_disk() { Some(me) } else { detector.blocking_low_disk(|| self.voter_sets(), is_up) };
+        let Some(node) = blocking else { return Ok(()) };
+
+        let takes_letters = |node| detector.lends_reserve(node) || !detector.has_low_disk(node);
+        if DeadLetterOutbox::is_letter(command)
+            && takes_letters(me)
+            && self.voter_sets().has_majority(|node| takes_letters(node) && is_up(node))
+        {
+            return Ok(());
         }
-        let is_up = |node| self.inner.peers.is_reachable(NodeId::new(node));
-        match self.inner.peers.detector().blocking_low_disk(|| self.voter_sets(), is_up) {
-            Some(node) => Err(ProposeError::DiskFull { node: NodeId::new(node) }),
-            None => Ok(()),
-        }
+        Err(ProposeError::DiskFull { node: NodeId::new(node), backlog: None })
     }
 
     /// Replicates a command and waits for its reply.

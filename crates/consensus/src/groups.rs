@@ -23,6 +23,7 @@ pub use self::settings::{GroupSpec, GroupsConfig, OpenGroupError, Peer};
 use crate::admission::Admission;
 use crate::apply::Published;
 use crate::detection::detector::FailureDetector;
+use crate::detection::space::DiskLevel;
 use crate::env::Env;
 use crate::group::{RaftGroup, Restore};
 use crate::network::Identity;
@@ -273,17 +274,10 @@ impl RaftGroups {
         self.inner.storage.admit_level(level);
     }
 
-    /// Sets whether this node's disk is nearly full. A partition accepts messages only while a majority of its replicas
-    /// has free space.
-    pub fn set_disk_is_low(&self, is_low: bool) {
-        self.inner.peers.detector().set_disk_is_low(self.inner.config.node.get(), is_low);
-        self.inner.storage.set_disk_is_low(is_low);
-    }
-
-    /// Sets whether this node's disk has reached its reserve. If so, its followers refuse entries with messages. This
-    /// threshold must come after "nearly full", or messages that a leader has just accepted would find no majority.
-    pub fn set_disk_is_full(&self, is_full: bool) {
-        self.inner.peers.detector().set_disk_is_full(is_full);
+    /// Sets the level of this node's disk, and the size of its reserve.
+    pub fn set_disk_level(&self, level: DiskLevel, reserve: u64) {
+        self.inner.peers.detector().set_disk_level(self.inner.config.node.get(), level, reserve);
+        self.inner.storage.set_disk_is_low(level >= DiskLevel::Low);
     }
 
     /// Sets the cluster id. Nodes of another cluster with the same name are then refused.

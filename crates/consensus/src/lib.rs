@@ -79,10 +79,12 @@ mod watchdog;
 pub use admission::{Admission, AdmissionLimits, Overload, Permit};
 pub use cluster_time::ClusterTime;
 pub use detection::DetectionSettings;
+pub use detection::space::DiskLevel;
 pub use env::{Accepted, BoxIo, DiskSpace, Env, Io, Listener};
 pub use group::{
-    BeforeTransfer, Change, ChangeError, Counted, Counts, Exempt, GroupStatus, Incoming, Leadership, Marks,
-    PendingReply, Piece, PreparedTransfer, Progress, ProposeError, QueueLimits, RaftGroup, ReadError, TransferError,
+    BacklogLimit, BeforeTransfer, Change, ChangeError, Counted, Counts, Exempt, GroupStatus, Incoming, Leadership,
+    Marks, PendingReply, Piece, PreparedTransfer, Progress, ProposeError, QueueLimits, RaftGroup, ReadError,
+    TransferError,
 };
 pub use groups::{GroupSpec, GroupsConfig, OpenGroupError, Peer, RaftGroups};
 pub use network::repeats::Repeats;

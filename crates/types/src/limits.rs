@@ -195,7 +195,7 @@ pub const DEDUPLICATION_MS_MAX: u64 = 7 * 24 * 60 * 60 * 1_000;
 pub const HALF_MESSAGES_MAX: usize = 1_000;
 /// Maximum number of bytes of the half messages of one partition. They are part of its checkpoint.
 pub const HALF_MESSAGES_BYTES_MAX: u64 = 8 << 20;
-/// Longest time that a half message waits for its decision: 24 hours.
+/// Longest `expire_after` and `check_after` of a half message: 24 hours.
 pub const HALF_MESSAGE_AGE_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
 /// A destination partition counts as stalled once an outbox entry has waited this long for it.
 pub const STALLED_MS: u64 = 1_000;

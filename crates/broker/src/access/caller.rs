@@ -10,7 +10,7 @@ use aws_lc_rs::rand;
 use http::{Extensions, HeaderMap};
 use quorate_model::access::{AccessMode, Caller as Identity, KeyHash, Permission};
 use quorate_model::text::hex;
-use quorate_model::{AUDIT_TOPIC, ClusterMap, SubscriptionInfo, TopicState};
+use quorate_model::{AUDIT_TOPIC, ClusterMap, SubscriptionId, SubscriptionInfo, TopicState};
 use tonic::Request;
 
 use super::quotas::Throttle;
@@ -221,6 +221,19 @@ impl Caller {
         let mut topics = map.uses_of(subscription).filter_map(|used| map.topic_by_id(used.topic()));
         self.may(map, Permission::SubscriptionsGet, subscription.name.as_str())
             || topics.any(|topic| self.may(map, Permission::TopicsDelete, topic.name.as_str()))
+    }
+
+    /// Adds to a publisher's refusal the name of the subscription whose backlog has caused it, if the caller may see
+    /// that name.
+    pub(crate) fn name_backlog(&self, map: &ClusterMap, error: ApiError) -> ApiError {
+        let id = error.fact("subscription_id").and_then(|id| id.parse().ok()).map(SubscriptionId::new);
+        match id.and_then(|id| map.subscription_by_id(id)).filter(|owing| self.sees_subscription(map, owing)) {
+            Some(owing) => {
+                let name = &owing.name;
+                error.with_note(&format!("subscription {name} owes the oldest message")).with("subscription", name)
+            }
+            None => error,
+        }
     }
 
     /// Whether the caller may see the resource `name`: either the cluster doesn't hide it, or `allowed` holds for one

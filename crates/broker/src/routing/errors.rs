@@ -1,5 +1,6 @@
 //! Converts routing failures into errors for callers.
 
+use quorate_consensus::BacklogLimit;
 use quorate_model::{ClusterMap, Reason};
 
 use super::leaders::KnownLeader;
@@ -23,7 +24,19 @@ impl ApiError {
             RouteError::NotLeader(_) => Self::no_leader(what),
             RouteError::Overloaded(overload) => overload.into(),
             RouteError::NotYetSupported { level } => Self::not_yet_supported(level, map),
-            RouteError::DiskFull { node } => {
+            RouteError::DiskFull { node, backlog: Some(BacklogLimit { bytes, subscription }) } => {
+                let text = format!(
+                    "{what} takes no messages, because the disk of node {node} is short of space, and its backlog is \
+                     above the limit of {bytes} bytes"
+                );
+                let error = Self::new(Reason::DiskFull, text).with("node_id", &node).with("limit", &bytes);
+                match subscription {
+                    // A session adds the name, because only some callers may see it.
+                    Some(id) => error.with("subscription_id", &id.get()),
+                    None => error,
+                }
+            }
+            RouteError::DiskFull { node, backlog: None } => {
                 let text = format!("{what} takes no messages, because the disk of node {node} is nearly full");
                 Self::new(Reason::DiskFull, text).with("node_id", &node)
             }

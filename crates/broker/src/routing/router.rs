@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::{Overload, PendingReply, ProposeError, RaftGroup, RaftGroups};
+use quorate_consensus::{BacklogLimit, Overload, PendingReply, ProposeError, RaftGroup, RaftGroups};
 use quorate_model::level::command_level;
 use quorate_model::partition::jobs::BeginRecorded;
 use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionCommand, Replica, Reply, SubscriptionId};
@@ -69,8 +69,9 @@ pub(crate) enum RouteError {
     Overloaded(Overload),
     /// Not executed: some nodes of the cluster don't know the command, which came with feature level `level`.
     NotYetSupported { level: u32 },
-    /// Not executed: the disk of this node, which holds a replica, is nearly full.
-    DiskFull { node: NodeId },
+    /// Not executed: the disk of this node, which holds a replica, is nearly full. With `backlog`, only
+    /// partitions with such a backlog are refused.
+    DiskFull { node: NodeId, backlog: Option<BacklogLimit> },
     /// Not executed: the partition is a queue, and has reached this limit.
     QueueFull(Overload),
     /// It may or may not have been executed.
@@ -248,7 +249,7 @@ impl Router {
             }
             ProposeError::Overloaded(overload) => RouteError::Overloaded(overload),
             ProposeError::NotYetSupported { level, .. } => RouteError::NotYetSupported { level },
-            ProposeError::DiskFull { node } => RouteError::DiskFull { node },
+            ProposeError::DiskFull { node, backlog } => RouteError::DiskFull { node, backlog },
             ProposeError::QueueFull(limit) => RouteError::QueueFull(limit),
             ProposeError::Unknown { why } => RouteError::Unknown(why),
         }

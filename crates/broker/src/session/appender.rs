@@ -38,7 +38,7 @@ const DELAYED_FOR: Duration = Duration::from_secs(3);
 
 /// Appends the batches of one stream. Each batch is checked by itself, so a refused one doesn't end the stream.
 pub struct Appender {
-    session: Session,
+    session: Arc<Session>,
     fairness_key: FairnessKey,
     /// The hash of the caller that keeps its producers apart from those of other callers. It is fixed for the stream,
     /// so that a producer keeps its state when its token expires.
@@ -57,7 +57,7 @@ impl Session {
     /// Begins a stream of batches.
     #[must_use]
     pub fn appender(&self) -> Appender {
-        let session = self.clone();
+        let session = Arc::new(self.clone());
         let fairness_key = self.fairness_key();
         Appender {
             session,
@@ -97,11 +97,10 @@ impl Appender {
         let messages = RecordBatch::trusted(batch.clone()).map_or(1, |batch| batch.header().count as usize);
         let publishing = self.session.cluster.metrics.publishing(messages);
         let prepared = self.prepare(to, batch).await;
-        let cluster = Arc::clone(&self.session.cluster);
-        let routing = self.session.routing;
+        let session = Arc::clone(&self.session);
         let mut appended = Box::pin(async move {
             let result = match prepared {
-                Ok((submission, _permit)) => submission.append(cluster, routing).await,
+                Ok((submission, _permit)) => submission.append(&session).await,
                 Err(error) => Err(error),
             };
             publishing.batch_ended(result.as_ref().err());
@@ -157,7 +156,7 @@ impl Appender {
 
     /// Checks the permission to publish, and charges the quotas.
     async fn authorize(&mut self, topic: TopicId, bytes: usize) -> Result<(), ApiError> {
-        let Session { broker, cluster, caller, .. } = &self.session;
+        let Session { broker, cluster, caller, .. } = &*self.session;
         let ask: Ask<'_> = &|needs| needs.on_topic(Permission::TopicsPublish, topic.get());
         // Many more refused batches may follow on this stream. They are answered without another refresh.
         let version = cluster.map.current().version;

@@ -279,8 +279,8 @@ impl Session {
         let arrived = Instant::now();
         let _permit = self.reserve(batch.len_bytes())?;
         let append = Append::of_client(partition, batch, None, self.now_ms(), arrived);
-        let appended = self.cluster.append(partition, append, self.routing, OnElection::Wait, self.deadline).await??;
-        Ok(all_published(partition.id, appended))
+        let appended = self.cluster.append(partition, append, self.routing, OnElection::Wait, self.deadline).await;
+        Ok(all_published(partition.id, appended.map_err(|error| self.name_backlog(error))??))
     }
 
     /// Asks the leader to append the messages whose deduplication ids are new.

@@ -21,7 +21,7 @@ pub struct Hold {
     pub check_topic: Option<String>,
     /// Time until the first check, 30 s by default. The pause then doubles, up to an hour.
     pub check_after: Option<Duration>,
-    /// Time after which an undecided half message is discarded: 1 s to 24 h.
+    /// Time after which an undecided half message is discarded: 1 s to 24 h. By default it stays.
     pub expire_after: Option<Duration>,
 }
 

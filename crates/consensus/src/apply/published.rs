@@ -20,9 +20,9 @@ pub(crate) struct Published {
     pub(crate) progress: watch::Sender<Progress>,
     pub(crate) aborted: AbortedIndex,
     pub(crate) blocks: Arc<SharedBlocks>,
-    /// The limits of a queue. `is_queue` lets other partitions skip the lock.
+    /// The limits at which publishers are refused. `has_limits` lets other partitions skip the lock.
     pub(crate) queue_limits: Mutex<QueueLimits>,
-    pub(crate) is_queue: AtomicBool,
+    pub(crate) has_limits: AtomicBool,
     /// The partition's log segments, at whose boundaries the log can be trimmed.
     pub(crate) log_segments: watch::Sender<Arc<LogSegments>>,
     /// The cluster map. `None` for a partition.
@@ -37,7 +37,7 @@ impl Published {
             aborted: AbortedIndex::default(),
             blocks: Arc::default(),
             queue_limits: Mutex::default(),
-            is_queue: AtomicBool::new(false),
+            has_limits: AtomicBool::new(false),
             log_segments: watch::Sender::new(Arc::default()),
             map: matches!(kind, MachineKind::Meta).then(|| watch::Sender::new(Arc::new(ClusterMap::default()))),
         }

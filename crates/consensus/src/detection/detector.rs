@@ -1,7 +1,6 @@
 //! The failure detector: one task per node that exchanges heartbeats, and starts elections when a node is down.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use tokio::time::Instant;
 use super::DetectionSettings;
 use super::disk::{DiskHealth, Probe};
 use super::elections::Elections;
+use super::space::DiskLevel;
 use super::suspicions::{Nodes, PeerReport, Suspicions};
 use crate::codec;
 use crate::group::RaftGroup;
@@ -37,8 +37,12 @@ struct Shared {
     urgent: Notify,
     /// Nodes whose disks are nearly full, including this one. Outside `inbox`, because every publish reads it.
     low_disks: RwLock<Nodes>,
-    /// Whether this node's own disk has reached its reserve.
-    disk_is_full: AtomicBool,
+    /// The level of this node's own disk.
+    disk_level: RwLock<DiskLevel>,
+    /// The size of the reserve of each node whose disk is short, including this one.
+    short_disks: RwLock<BTreeMap<u64, u64>>,
+    /// Nodes that take dead letters although their disks may be nearly full, including this one.
+    lenders: RwLock<Nodes>,
     /// Whether this node is shutting down. Locked while a heartbeat is sent, so that a stale heartbeat can't follow the
     /// announcement.
     is_leaving: Mutex<bool>,
@@ -68,25 +72,55 @@ impl FailureDetector {
         let suspicions = Suspicions::new(me, settings.suspect_after(), Instant::now());
         let (changed, linked, leaving, opened, disks, unhealthy_at) = Default::default();
         let inbox = Inbox { suspicions, changed, linked, leaving, opened, disks, unhealthy_at };
-        let inbox = Mutex::new(inbox);
-        let urgent = Notify::new();
-        let low_disks = RwLock::default();
-        let disk_is_full = AtomicBool::new(false);
-        let is_leaving = Mutex::new(false);
-        let unannounced = Mutex::default();
-        Self { shared: Arc::new(Shared { inbox, urgent, low_disks, disk_is_full, is_leaving, unannounced }) }
+        let shared = Shared {
+            inbox: Mutex::new(inbox),
+            urgent: Notify::new(),
+            low_disks: RwLock::default(),
+            disk_level: RwLock::default(),
+            short_disks: RwLock::default(),
+            lenders: RwLock::default(),
+            is_leaving: Mutex::new(false),
+            unannounced: Mutex::default(),
+        };
+        Self { shared: Arc::new(shared) }
     }
 
-    /// Records whether the disk of a node is nearly full.
-    pub(crate) fn set_disk_is_low(&self, node: u64, is_low: bool) {
-        if self.has_low_disk(node) != is_low {
-            let mut low = self.shared.low_disks.write();
-            if is_low {
-                low.insert(node)
-            } else {
-                low.remove(&node)
-            };
+    /// Records the level of this node's disk, and the size of its reserve.
+    pub(crate) fn set_disk_level(&self, me: u64, level: DiskLevel, reserve: u64) {
+        *self.shared.disk_level.write() = level;
+        let short_reserve = (level >= DiskLevel::Short).then_some(reserve);
+        self.set_space(me, short_reserve, level >= DiskLevel::Low, level < DiskLevel::Spent);
+    }
+
+    fn set_space(&self, node: u64, short_reserve: Option<u64>, is_low: bool, lends_reserve: bool) {
+        for (nodes, is_member) in [(&self.shared.lenders, lends_reserve), (&self.shared.low_disks, is_low)] {
+            if nodes.read().contains(&node) != is_member {
+                let mut nodes = nodes.write();
+                if is_member {
+                    nodes.insert(node)
+                } else {
+                    nodes.remove(&node)
+                };
+            }
         }
+        let mut short = self.shared.short_disks.write();
+        match short_reserve {
+            Some(reserve) => short.insert(node, reserve),
+            None => short.remove(&node),
+        };
+    }
+
+    pub(crate) fn disk_level(&self) -> DiskLevel {
+        *self.shared.disk_level.read()
+    }
+
+    /// The size of a node's reserve, if its disk is short.
+    pub(crate) fn short_disk_reserve(&self, node: u64) -> Option<u64> {
+        self.shared.short_disks.read().get(&node).copied()
+    }
+
+    pub(crate) fn lends_reserve(&self, node: u64) -> bool {
+        self.shared.lenders.read().contains(&node)
     }
 
     pub(crate) fn has_low_disk(&self, node: u64) -> bool {
@@ -103,14 +137,6 @@ impl FailureDetector {
 
     pub(crate) fn last_unhealthy(&self, node: u64) -> Option<Instant> {
         self.inbox().unhealthy_at.get(&node).copied()
-    }
-
-    pub(crate) fn set_disk_is_full(&self, is_full: bool) {
-        self.shared.disk_is_full.store(is_full, Ordering::Relaxed);
-    }
-
-    pub(crate) fn has_full_disk(&self) -> bool {
-        self.shared.disk_is_full.load(Ordering::Relaxed)
     }
 
     /// Returns a voter's node whose disk is nearly full, if no majority of the voters is up and has free space.
@@ -144,7 +170,7 @@ impl FailureDetector {
     /// Records a node's heartbeat.
     pub(crate) fn heartbeat(&self, node: u64, heartbeat: NodeHeartbeat) {
         let NodeHeartbeat { unheard, suspected, disk_is_low, is_leaving, opened_group_ids, .. } = heartbeat;
-        self.set_disk_is_low(node, disk_is_low);
+        self.set_space(node, heartbeat.short_disk_reserve, disk_is_low, heartbeat.lends_reserve);
         let report = PeerReport { unheard: unheard.into_iter().collect(), suspected: suspected.into_iter().collect() };
         let mut inbox = self.inbox();
         match heartbeat.disk_latency_ms {
@@ -181,12 +207,15 @@ impl FailureDetector {
     }
 
     fn send_heartbeat(&self, report: &PeerReport, groups: &RaftGroups) {
-        let (latency, disk_is_slow) = self.inbox().disks.get(&groups.peers().me().node).copied().unwrap_or_default();
+        let me = groups.peers().me().node;
+        let (latency, disk_is_slow) = self.inbox().disks.get(&me).copied().unwrap_or_default();
         let is_leaving = self.shared.is_leaving.lock();
         let heartbeat = NodeHeartbeat {
             unheard: report.unheard.iter().copied().collect(),
             suspected: report.suspected.iter().copied().collect(),
             disk_is_low: groups.peers().has_low_disk(),
+            short_disk_reserve: self.short_disk_reserve(me),
+            lends_reserve: self.lends_reserve(me),
             clock_ms: groups.peers().env().own_clock_ms(),
             agreed_time_ms: groups.peers().env().agreed_time_ms().unwrap_or_default(),
             is_leaving: *is_leaving,

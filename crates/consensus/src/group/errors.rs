@@ -4,6 +4,7 @@ use quorate_model::{NodeId, Offset, Replica};
 use quorate_storage::ReadRecordsError;
 use thiserror::Error;
 
+use super::BacklogLimit;
 use crate::admission::Overload;
 
 /// Why a proposal failed.
@@ -39,6 +40,8 @@ pub enum ProposeError {
     DiskFull {
         /// The node.
         node: NodeId,
+        /// The limit that the partition's backlog has reached, if other partitions still take messages.
+        backlog: Option<BacklogLimit>,
     },
     /// Not appended: the partition is a queue, and has reached a limit.
     #[error("the queue has reached its limit of {} {}", .0.limit, .0.setting)]

@@ -280,6 +280,21 @@ impl RaftGroup {
         self.voter_nodes().into_iter().any(|node| self.inner.peers.detector().has_low_disk(node))
     }
 
+    /// Whether less than twice the reserve is free at any voter's node that is up.
+    #[must_use]
+    pub fn has_voter_with_short_disk(&self) -> bool {
+        self.voter_with_short_disk().is_some()
+    }
+
+    /// Among the voters' nodes that are up and have a short disk, the one with the smallest reserve, and that reserve.
+    #[must_use]
+    pub fn voter_with_short_disk(&self) -> Option<(NodeId, u64)> {
+        let peers = &self.inner.peers;
+        let reserve_of = |node| Some((NodeId::new(node), peers.detector().short_disk_reserve(node)?));
+        let short = self.voter_nodes().into_iter().filter_map(reserve_of);
+        short.filter(|(node, _)| peers.is_reachable(*node)).min_by_key(|(_, reserve)| *reserve)
+    }
+
     pub(crate) fn voter_sets(&self) -> VoterSets {
         self.inner.voter_sets.read().clone()
     }

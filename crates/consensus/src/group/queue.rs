@@ -1,22 +1,34 @@
-//! The limits at which the partition of a queue refuses publishers.
+//! The limits at which a partition refuses publishers: those of a queue, and that of any backlog on a short disk.
 
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use quorate_model::{Offset, PartitionCommand};
+use quorate_model::partition::subscription::DeadLetterOutbox;
+use quorate_model::{NodeId, Offset, PartitionCommand, SubscriptionId};
 
 use super::{Progress, ProposeError, RaftGroup};
 use crate::admission::Overload;
 
-/// A queue's limits for each partition.
+/// The limits of one partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueLimits {
     /// The most bytes.
     pub bytes: Option<u64>,
     /// The most messages.
     pub messages: Option<u64>,
+    /// A voter's node whose disk is short, and the limit that applies for that reason.
+    pub backlog: Option<(NodeId, BacklogLimit)>,
     /// The messages that are settled but still stored. They don't count towards the limits.
     pub exempt: Exempt,
+}
+
+/// The limit on a partition's backlog while a disk is short.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BacklogLimit {
+    /// The most bytes.
+    pub bytes: u64,
+    /// The subscription that owes the oldest message, if any does.
+    pub subscription: Option<SubscriptionId>,
 }
 
 /// The stored messages that don't count towards a queue's limits.
@@ -44,10 +56,27 @@ pub struct Counted {
 }
 
 impl QueueLimits {
-    /// Returns the first limit of which the partition has used at least `1 / parts`. So with `parts` 1 the limit is
+    /// Returns the first limit of the queue of which at least `1 / parts` is used. So with `parts` 1 the limit is
     /// reached, and with 2 half of it is used.
     #[must_use]
     pub fn reached(self, progress: &Progress, parts: u64) -> Option<Overload> {
+        let (bytes, messages) = self.used(progress);
+        let uses = [("bytes", self.bytes, bytes), ("messages", self.messages, messages)];
+        uses.into_iter().find_map(|(unit, limit, used)| {
+            let limit = limit.filter(|limit| used > 0 && used >= limit / parts)?;
+            Some(Overload { setting: unit.into(), limit })
+        })
+    }
+
+    /// The refusal of a publisher if the backlog has reached its limit. What only the tier stores fills no disk.
+    fn backlog_refusal(self, progress: &Progress) -> Option<ProposeError> {
+        let (node, limit) = self.backlog?;
+        let (bytes, _) = self.used(progress);
+        (bytes.min(progress.local_bytes) > limit.bytes).then_some(ProposeError::DiskFull { node, backlog: Some(limit) })
+    }
+
+    /// The bytes and the number of the messages that count towards the limits.
+    fn used(self, progress: &Progress) -> (u64, u64) {
         let first = self.exempt.end.max(progress.log_start);
         let mut messages = progress.end.get().saturating_sub(first.get()).saturating_sub(progress.deleted);
         let mut bytes = progress.bytes.saturating_sub(if progress.log_start < first { self.exempt.bytes } else { 0 });
@@ -59,32 +88,32 @@ impl QueueLimits {
             messages = counted.messages.saturating_add(appended).min(stored);
             bytes = bytes.min(counted.bytes + progress.appended_bytes.saturating_sub(counted.appended_bytes));
         }
-        let uses = [("bytes", self.bytes, bytes), ("messages", self.messages, messages)];
-        uses.into_iter().find_map(|(unit, limit, used)| {
-            let limit = limit.filter(|limit| used > 0 && used >= limit / parts)?;
-            Some(Overload { setting: unit.into(), limit })
-        })
+        (bytes, messages)
     }
 }
 
 impl RaftGroup {
-    /// Sets the limits of a queue. Every replica gets them, because it may lead next.
+    /// Sets the partition's limits. Every replica gets them, because it may lead next.
     pub fn set_queue_limits(&self, limits: QueueLimits) {
         let published = self.published();
-        let is_queue = limits != QueueLimits::default();
-        if published.is_queue.swap(is_queue, Ordering::Relaxed) || is_queue {
+        let has_limits = limits != QueueLimits::default();
+        if published.has_limits.swap(has_limits, Ordering::Relaxed) || has_limits {
             *published.queue_limits.lock() = limits;
         }
     }
 
-    /// Refuses messages for a full queue. The commands that are in flight may exceed its limit.
+    /// Refuses messages at a limit. The commands that are in flight may exceed it.
     pub(super) fn check_queue(&self, command: &Bytes) -> Result<(), ProposeError> {
         let published = self.published();
-        if !published.is_queue.load(Ordering::Relaxed) || !self.leadership().is_self {
+        if !published.has_limits.load(Ordering::Relaxed) || !self.leadership().is_self {
             return Ok(());
         }
         let limits = *published.queue_limits.lock();
-        let reached = limits.reached(&published.progress.borrow(), 1);
-        reached.filter(|_| PartitionCommand::fills_queue(command)).map_or(Ok(()), |it| Err(ProposeError::QueueFull(it)))
+        let progress = *published.progress.borrow();
+        let refusal = match limits.reached(&progress, 1) {
+            Some(reached) => Some(ProposeError::QueueFull(reached)),
+            None => limits.backlog_refusal(&progress).filter(|_| !DeadLetterOutbox::is_letter(command)),
+        };
+        refusal.filter(|_| PartitionCommand::fills_queue(command)).map_or(Ok(()), Err)
     }
 }

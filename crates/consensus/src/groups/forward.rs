@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use quorate_model::{GroupId, NodeId, Replica, ReplicaId, Reply};
+use quorate_model::{GroupId, NodeId, Replica, ReplicaId, Reply, SubscriptionId};
 use quorate_proto::internal::{self as wire, NotLeader, Propose, envelope::Body, propose_reply::Outcome};
 
 use super::RaftGroups;
 use crate::admission::Overload;
-use crate::group::{PendingReply, ProposeError};
+use crate::group::{BacklogLimit, PendingReply, ProposeError};
 use crate::network::Class;
 use crate::network::link::LinkError;
 
@@ -64,7 +64,13 @@ fn forwarded_reply(answer: Result<Body, LinkError>) -> Result<Reply, ProposeErro
         Some(Outcome::NotYetSupported(wire::NotYetSupported { level, cluster_level: cluster })) => {
             Err(ProposeError::NotYetSupported { level, cluster })
         }
-        Some(Outcome::FullDiskNodeId(node)) => Err(ProposeError::DiskFull { node: NodeId::new(node) }),
+        Some(Outcome::FullDiskNodeId(node)) => {
+            let backlog = answer.backlog.map(|limit| BacklogLimit {
+                bytes: limit.bytes,
+                subscription: limit.subscription_id.map(SubscriptionId::new),
+            });
+            Err(ProposeError::DiskFull { node: NodeId::new(node), backlog })
+        }
         Some(Outcome::QueueFull(wire::Overloaded { setting, limit })) => {
             Err(ProposeError::QueueFull(Overload { setting: setting.into(), limit }))
         }

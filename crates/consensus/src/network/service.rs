@@ -26,6 +26,7 @@ use super::{
 };
 use crate::admission::{Overload, Permit};
 use crate::codec;
+use crate::detection::space::DiskLevel;
 use crate::env::CertifiedNode;
 use crate::group::{ProposeError, RaftGroup};
 use crate::groups::RaftGroups;
@@ -248,7 +249,8 @@ impl Inbound {
         let prev_digest = append.prev_digest;
         // A full disk's reserve is kept for restarting and for freeing space. The leader resends the entries, or sends
         // a snapshot once retention has removed them.
-        if self.groups.peers().detector().has_full_disk() && append.entries.iter().any(codec::is_append) {
+        let level = self.groups.peers().detector().disk_level();
+        if level >= DiskLevel::Full && append.entries.iter().any(|entry| codec::is_refused_at(entry, level)) {
             self.sessions.remove(&call_id);
             return reply.send(refusal(&"the disk of this node is full")).await;
         }
@@ -307,6 +309,7 @@ impl Reply {
 
 fn propose_reply(result: Result<quorate_model::Reply, ProposeError>) -> Body {
     use wire::propose_reply::Outcome;
+    let mut limit = None;
     let outcome = match result {
         Ok(reply) => Outcome::Reply(reply.encode()),
         Err(ProposeError::NotLeader { leader, term }) => Outcome::NotLeader(wire::NotLeader {
@@ -320,12 +323,18 @@ fn propose_reply(result: Result<quorate_model::Reply, ProposeError>) -> Body {
         Err(ProposeError::NotYetSupported { level, cluster: cluster_level }) => {
             Outcome::NotYetSupported(wire::NotYetSupported { level, cluster_level })
         }
-        Err(ProposeError::DiskFull { node }) => Outcome::FullDiskNodeId(node.get()),
+        Err(ProposeError::DiskFull { node, backlog }) => {
+            limit = backlog.map(|limit| wire::BacklogLimit {
+                bytes: limit.bytes,
+                subscription_id: limit.subscription.map(quorate_model::SubscriptionId::get),
+            });
+            Outcome::FullDiskNodeId(node.get())
+        }
         Err(ProposeError::QueueFull(Overload { setting, limit })) => {
             Outcome::QueueFull(wire::Overloaded { setting: setting.into_owned(), limit })
         }
         Err(ProposeError::Unknown { why }) => Outcome::Unknown(why),
         Err(ProposeError::Stopped) => return refusal(&"the group stopped"),
     };
-    Body::ProposeReply(wire::ProposeReply { outcome: Some(outcome) })
+    Body::ProposeReply(wire::ProposeReply { outcome: Some(outcome), backlog: limit })
 }

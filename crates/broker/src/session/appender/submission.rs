@@ -17,9 +17,8 @@ use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{REQUEST_TIME_MAX, SMALL_PUBLISH_BYTES, SMALL_PUBLISH_MESSAGES};
 use crate::platform::partition::Partition;
-use crate::routing::cluster::Cluster;
 use crate::routing::merger::{MergeKey, Merged, SmallPublish};
-use crate::routing::router::Routing;
+use crate::session::Session;
 
 /// A fair lock for each partition to which the stream has batches in flight. Each of those batches holds a reference.
 #[derive(Default)]
@@ -61,7 +60,9 @@ impl Submission {
     /// A small batch is merged with the batches of other clients only if the stream has no other batch in flight to
     /// that partition. A merged batch keeps the lock until it has its result, because a refused merge must be submitted
     /// again before any later batch.
-    pub(super) async fn append(self, cluster: Arc<Cluster>, routing: Routing) -> Result<Appended, ApiError> {
+    pub(super) async fn append(self, session: &Session) -> Result<Appended, ApiError> {
+        let cluster = &session.cluster;
+        let routing = session.routing;
         let Self { partition, batch, scope, arrived, lock } = self;
         let deadline = Deadline::after(REQUEST_TIME_MAX);
         let BatchHeader { count, crc, uncompressed_len, producer, .. } = *batch.header();
@@ -92,6 +93,6 @@ impl Submission {
             Poll::Ready(answer) => answer,
             Poll::Pending => appending.await,
         };
-        Ok(answer??)
+        Ok(answer.map_err(|error| session.name_backlog(error))??)
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct Hold {
     /// Time until the first check; the pause then doubles [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "check_topic")]
     check_after: Option<Duration>,
-    /// Time after which the broker discards it [default: 24h]
+    /// Time after which the broker discards it, at most 24h [default: it stays until it is decided]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     expire_after: Option<Duration>,
 }

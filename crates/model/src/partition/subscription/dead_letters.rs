@@ -7,10 +7,13 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Offset, PartitionId, ProducerId, SubscriptionId};
+use crate::level::Tag;
 use crate::partition::OffsetSet;
+use crate::{PartitionCommand, RecordBatch};
 
 /// A message that has used up its delivery attempts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,12 +77,21 @@ impl DeadLetterOutbox {
     }
 
     /// The producer id for the dead letters of a subscription in a partition. The highest bit is set, so that it is
-    /// never zero.
+    /// never zero, and differs from that of the audit log.
     pub fn producer(subscription: SubscriptionId, partition: PartitionId) -> ProducerId {
         let mut place = Vec::with_capacity(20);
         place.extend(subscription.get().to_le_bytes());
         place.extend(partition.topic.get().to_le_bytes());
         place.extend(partition.index.to_le_bytes());
         ProducerId::new(xxhash_rust::xxh3::xxh3_64(&place) | 1 << 63)
+    }
+
+    /// Whether an encoded command appends a dead letter. A client's batch with a producer id has another command.
+    pub fn is_letter(encoded: &Bytes) -> bool {
+        encoded.first() == Some(&(Tag::Append as u8))
+            && PartitionCommand::decode(encoded)
+                .ok()
+                .and_then(|command| RecordBatch::trusted(command.into_batch()?).ok()?.header().producer)
+                .is_some_and(|stamp| stamp.id.get() >> 63 == 1)
     }
 }

@@ -25,6 +25,9 @@ unary_operations! {
     decide_transaction(DecideTransactionRequest) -> DecideTransactionResponse = handle_decide_transaction;
 }
 
+/// The expiry of a half message that stays until it is decided. No age reaches it, so no version's leader discards it.
+const NEVER_MS: u64 = u64::MAX;
+
 impl Session {
     /// Validates the options of a half message.
     pub(super) async fn half_message(
@@ -36,7 +39,7 @@ impl Session {
         let ms = |time: Option<_>, field| {
             time.map(|time| convert::duration_ms(time, field, 1_000..=HALF_MESSAGE_AGE_MS_MAX)).transpose()
         };
-        let expire_after_ms = ms(expire_after, "hold.expire_after")?.unwrap_or(HALF_MESSAGE_AGE_MS_MAX);
+        let expire_after_ms = ms(expire_after, "hold.expire_after")?.unwrap_or(NEVER_MS);
 
         let mut topics = Vec::new();
         for (to, _) in &batches {

@@ -102,8 +102,10 @@ impl Session {
         let append = Append::of_kafka(&partition, &batch, scope, transaction, self.now_ms(), arrived);
         drop(batch);
         let appending = Arc::clone(&self.cluster).submit_append(partition, append, deadline).await;
+        let cluster = Arc::clone(&self.cluster);
+        let caller = self.caller.clone();
         async move {
-            let appended = appending.await;
+            let appended = appending.await.map_err(|error| caller.name_backlog(&cluster.map.current(), error));
             drop(permit);
             publishing.batch_ended(appended.as_ref().err());
             Ok(Produced { base_offset: appended?.base_offset, append_time_ms, log_start })

@@ -5,10 +5,12 @@
 //! | `snapshot` | copies a group out of the coordinator's state, and computes its lag |
 //! | `logs` | finds where the logs of many partitions begin and end |
 //! | `metrics` | the lag and members of the groups that this node coordinates |
+//! | `uncommitted` | the messages that groups hold against retention |
 
 pub(crate) mod logs;
 pub(crate) mod metrics;
 mod snapshot;
+pub(crate) mod uncommitted;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -61,6 +63,11 @@ async fn answer(led: &LedCoordinator, query: &Query) -> Result<QueryGroupsRespon
     let (names, with_details) = match query {
         Query::NamesAfter(name) => return led.read(|it| names_after(it, name)).await,
         Query::Export(request) => return led.read(|it| export(it.groups(), request)).await,
+        Query::FirstUncommitted(_) => {
+            let map = led.cluster.map.current();
+            let offsets = led.read(|state| uncommitted::first_offsets(state.groups(), &map)).await?;
+            return Ok(QueryGroupsResponse { offsets, ..QueryGroupsResponse::default() });
+        }
         Query::Summaries(wanted) => (wanted.names.as_slice(), false),
         Query::Details(name) => (std::slice::from_ref(name), true),
     };
