@@ -15,6 +15,8 @@ mod erasure;
 mod findings;
 #[path = "simulation/forecasts.rs"]
 mod forecasts;
+#[path = "simulation/full_disks.rs"]
+mod full_disks;
 #[path = "simulation/gaps.rs"]
 mod gaps;
 #[path = "simulation/lags.rs"]

@@ -132,3 +132,23 @@ async fn a_half_message_whose_check_could_never_be_published_is_refused_and_not_
     }
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_half_message_expires_only_if_it_was_given_a_time() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    for topic in ["invoices", "audit", "offers"] {
+        create(&address, topic, 1).await;
+    }
+    let handle = hold(&address, "").await;
+    let for_a_day = Some(v1::Hold { expire_after: Duration::from_hours(24).try_into().ok(), ..Default::default() });
+    let request = v1::CommitTransactionRequest { hold: for_a_day, ..named("", vec![to("offers", "a")]) };
+    commit(&address, request).await.unwrap();
+
+    cluster.step_clocks(Duration::from_hours(30 * 24));
+    // A half message keeps its topics from being deleted.
+    nodes::eventually("the offer expires", async || delete(&address, "offers").await.ok()).await;
+    decide(&address, &handle, Publish).await.unwrap();
+    assert_eq!(read_from(&address, "invoices", None).await.unwrap().len(), 1);
+    cluster.stop().await;
+}

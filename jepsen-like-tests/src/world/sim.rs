@@ -428,6 +428,7 @@ fn simulator(seed: u64, scale: &Scale) -> turmoil::Sim<'static> {
 fn new_machine(node: u64, nodes: &[u64], disk: &Disk, scale: &Scale) -> Result<Machine, String> {
     let state = MachineState {
         disk: disk.disk.clone(),
+        disk_bytes: scale.disk_bytes,
         config: config(node, nodes, scale)?,
         number: node,
         level: if scale.is_upgraded { OLDEST_LEVEL } else { FEATURE_LEVEL },

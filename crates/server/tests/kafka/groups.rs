@@ -4,6 +4,7 @@ mod failover;
 mod members;
 mod offsets;
 mod old_clients;
+mod retention;
 
 use bytes::Bytes;
 use quorate_kafka_wire::messages::join_group_request::JoinGroupRequestProtocol;

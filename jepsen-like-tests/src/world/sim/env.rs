@@ -8,21 +8,22 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use quorate_consensus::{Accepted, BoxIo, Env, Listener};
+use quorate_consensus::{Accepted, BoxIo, DiskSpace, Env, Listener};
 use quorate_storage::{OpenError, SimDisk, Storage};
 use turmoil::net::{TcpListener, TcpStream};
 
 /// The [`Env`] of one simulated node.
 pub(super) struct SimEnv {
     disk: SimDisk,
+    disk_bytes: Option<u64>,
     level: u32,
     clock_off_s: Arc<AtomicI64>,
 }
 
 impl SimEnv {
     /// `level` is the node's feature level, and `clock_off_s` its clock skew.
-    pub(super) fn new(disk: SimDisk, level: u32, clock_off_s: Arc<AtomicI64>) -> Self {
-        Self { disk, level, clock_off_s }
+    pub(super) fn new(disk: SimDisk, disk_bytes: Option<u64>, level: u32, clock_off_s: Arc<AtomicI64>) -> Self {
+        Self { disk, disk_bytes, level, clock_off_s }
     }
 }
 
@@ -58,6 +59,10 @@ impl Env for SimEnv {
 
     fn open_storage(&self, data_dir: &Path) -> BoxFuture<'static, Result<Storage, OpenError>> {
         std::future::ready(self.disk.open(data_dir)).boxed()
+    }
+
+    fn disk_space(&self, _: &Path) -> Option<DiskSpace> {
+        self.disk_bytes.map(|total| DiskSpace { total, free: total.saturating_sub(self.disk.bytes() as u64) })
     }
 }
 

@@ -41,6 +41,7 @@ pub(super) struct Machine(pub(super) Arc<Mutex<MachineState>>);
 
 pub(super) struct MachineState {
     pub(super) disk: SimDisk,
+    pub(super) disk_bytes: Option<u64>,
     pub(super) config: Config,
     /// The node id; 0 until it is assigned.
     pub(super) number: u64,
@@ -87,7 +88,7 @@ pub(super) async fn run_node(state: Machine, stop: Stop, kept: Disks, running: R
     let data_dir = config.node.data_dir.display().to_string();
     let runtimes = Runtimes::current();
     let node = loop {
-        let env = SimEnv::new(disk.clone(), level, Arc::clone(&clock_off_s));
+        let env = SimEnv::new(disk.clone(), state.lock().disk_bytes, level, Arc::clone(&clock_off_s));
         match Node::start(Arc::new(env), config.clone(), runtimes.clone()).await {
             // No node answered the request to join. Retries, as a supervisor would.
             Err(StartError::Join(_)) => {}
@@ -129,7 +130,7 @@ pub(super) async fn run_node(state: Machine, stop: Stop, kept: Disks, running: R
 /// another disk, nor bootstrap a new one of the same name.
 async fn run_outdated(disk: SimDisk, config: Config) -> Result<(), String> {
     let runtimes = Runtimes::current();
-    let env = SimEnv::new(disk, FEATURE_LEVEL, Arc::default());
+    let env = SimEnv::new(disk, None, FEATURE_LEVEL, Arc::default());
     let Ok(node) = Node::start(Arc::new(env), config, runtimes).await else {
         return Ok(());
     };

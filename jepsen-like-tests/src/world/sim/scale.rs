@@ -16,6 +16,8 @@ pub struct Scale {
     pub initial_voters: u64,
     /// Maximum packet latency; the minimum is 1 ms.
     pub packet_ms: u64,
+    /// The size of each disk. `None`: a node can't measure its free space, and never lacks any.
+    pub disk_bytes: Option<u64>,
     /// Time that a sync takes.
     pub sync_ms: RangeInclusive<u64>,
     /// The failure detection timeout.
@@ -64,6 +66,7 @@ impl Scale {
             nodes,
             initial_voters: if seed.is_multiple_of(2) { nodes } else { 3 },
             packet_ms: rng.u64(2..=20),
+            disk_bytes: None,
             sync_ms: 1..=rng.u64(1..=15),
             suspect_after_ms: rng.u64(300..=1_000),
             tick_ms: 1,

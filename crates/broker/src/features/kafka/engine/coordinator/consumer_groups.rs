@@ -27,6 +27,7 @@ use super::share_groups::ShareMembers;
 use super::{Coordinators, GroupKind, LedCoordinator};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
+use crate::platform::kept_times::KeptTimes as _;
 use crate::platform::limits::{LIST_BYTES, PAGE_SIZE_MAX, PEER_CALL_TIMEOUT};
 use crate::platform::partition::Partition;
 use crate::routing::cluster::{Cluster, Leader};
@@ -152,7 +153,11 @@ pub(crate) async fn sample(cluster: &Cluster, coordinated: Vec<Arc<LedCoordinato
             if lost > 0 && snapshot.group.member_count > 0 {
                 losses.set(key.clone(), lost.max(losses.recent(&key)), topic.retention);
             }
-            cluster.forecasts.groups.add(key, &sample, topic.retention);
+            let mut retention = topic.retention;
+            if snapshot.group.member_count == 0 {
+                retention.age_ms = map.lifetime_ms(id.topic);
+            }
+            cluster.forecasts.groups.add(key, &sample, retention);
         }
         tokio::task::consume_budget().await;
     }

@@ -15,6 +15,7 @@ use crate::features::kafka::engine::coordinator::LedCoordinator;
 use crate::log::convert::non_negative;
 use crate::platform::forecasts::Forecasts;
 use crate::platform::forecasts::wire::HasForecast;
+use crate::platform::kept_times::KeptTimes as _;
 
 pub(super) struct Snapshot {
     /// The group without its partitions and lag.
@@ -28,6 +29,8 @@ struct Row {
     committed: Option<u64>,
     /// The index in the group's `members` of the member that is assigned the partition.
     owner: Option<usize>,
+    /// For a group without members, which holds nothing: the age at which the topic removes a message.
+    lifetime_ms: Option<u64>,
 }
 
 impl Row {
@@ -38,13 +41,16 @@ impl Row {
 
     fn sample(&self, log: Option<&LogRange>) -> Option<BacklogSample> {
         let unread = log?.unread.get(&self.committed?)?;
+        let age_and_lifetime = unread.age_ms.zip(self.lifetime_ms);
+        let lifetime_used =
+            age_and_lifetime.map_or(0.0, |(age_ms, lifetime_ms)| age_ms as f64 / lifetime_ms.max(1) as f64);
         Some(BacklogSample {
             // Without an age, no readable record is left, and the lag consists only of aborted or deleted records.
             due: unread.age_ms.and(self.lag(log)).unwrap_or(0),
             age: unread.age_ms.map(Duration::from_millis),
             position: self.committed?,
             log_start: log?.start_offset,
-            retention_used: unread.retention_used,
+            retention_used: unread.retention_used.max(lifetime_used),
             scheduled: None,
         })
     }
@@ -68,7 +74,7 @@ impl Snapshot {
             let group = coordinator.groups().get(name)?;
             // A committed offset of -1 means that the client has none.
             let offsets = group.offsets.iter().filter_map(|(id, it)| Some((*id, u64::try_from(it.offset).ok()?)));
-            let rows = offsets.map(|(id, offset)| (id, Row { committed: Some(offset), owner: None }));
+            let rows = offsets.map(|(id, offset)| (id, Row { committed: Some(offset), ..Row::default() }));
             Some((group.membership.clone(), rows.collect()))
         })?;
         let group = v1::ConsumerGroup {
@@ -84,6 +90,9 @@ impl Snapshot {
         snapshot.group.member_count = u32::try_from(snapshot.group.members.len()).unwrap_or(u32::MAX);
         if snapshot.group.members.is_empty() {
             snapshot.group.assignor.clear();
+            for (id, row) in &mut snapshot.rows {
+                row.lifetime_ms = map.lifetime_ms(id.topic);
+            }
         }
         snapshot.rows.retain(|id, _| map.topic_by_id(id.topic).is_some_and(|topic| id.index < topic.partition_count()));
         Some(snapshot)

@@ -42,7 +42,7 @@ pub(crate) async fn ask(
 /// that has never committed in a partition may be stuck at its first message, so it holds all of them.
 pub(super) fn first_offsets(groups: &Groups, map: &ClusterMap) -> Vec<v1::ExportedGroupOffsets> {
     let mut lowest = BTreeMap::<PartitionId, (i64, &str)>::new();
-    for (name, group) in groups.iter().filter(|(_, group)| !group.is_empty()) {
+    for (name, group) in groups.iter() {
         for partition in consumed_partitions(group, map) {
             let offset = group.offsets.get(&partition).map_or(0, |committed| committed.offset.max(0));
             let held = lowest.entry(partition).or_insert((offset, name));
@@ -61,6 +61,10 @@ pub(super) fn first_offsets(groups: &Groups, map: &ClusterMap) -> Vec<v1::Export
 /// The partitions of the topics to which the members subscribe. An old offset in another topic holds nothing, unless
 /// the subscriptions are unknown.
 fn consumed_partitions(group: &Group, map: &ClusterMap) -> Vec<PartitionId> {
+    if group.is_empty() {
+        // The members of a mirrored group are in the source cluster, and will need these messages after a promotion.
+        return group.offsets.keys().copied().filter(|partition| map.is_importing(partition.topic)).collect();
+    }
     let topics: Vec<(TopicId, u32)> = match &group.membership {
         Membership::Consumer(consumers) => consumers.topics().values().copied().collect(),
         Membership::Classic(classic) => {
