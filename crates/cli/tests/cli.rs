@@ -380,14 +380,15 @@ fn filter_is_tested_set_and_removed(cluster: &Cluster) {
     let test = |flags: &[&str]| cluster.run(&[&["subscription", "test-filter"], flags].concat());
     let tested = test(&["--topic", "tea", "--filter", green, "-o", "json"]).ok().object();
     let counts = ["tested", "matched", "failed"].map(|count| tested[count].as_u64());
-    assert_eq!(counts, [Some(2), Some(1), Some(1)]);
+    assert_eq!(counts, [Some(2), Some(1), Some(0)]);
     assert_eq!(tested["matches"][0]["attributes"]["kind"], "green");
-    assert_eq!(tested["failure"]["error"], "No such key: kind");
+    let failing = test(&["--topic", "tea", "--filter", "int(attributes.kind) > 0"]).ok().text();
+    assert!(failing.starts_with("0 of 2 messages match; the filter fails for 1"), "{failing}");
     test(&["--subscription", "waiters"]).fails(1, &["filter: required"]);
     assert_eq!(change(&["--filter", green]).ok().object()["filter"], green);
     assert_eq!(change(&["--ack-deadline", "1m"]).ok().object()["filter"], green, "what isn't named stays");
     let text = test(&["--subscription", "waiters"]).ok().text();
-    assert!(text.starts_with("1 of 2 messages match; the filter fails for 1") && text.contains("kind=green"), "{text}");
+    assert!(text.starts_with("1 of 2 messages match") && text.contains("kind=green"), "{text}");
     assert!(cluster.run(&["subscription", "get", "waiters"]).ok().text().contains(green));
     change(&["--filter", "kind == 'green'"]).fails(1, &["INVALID_FILTER", "line 1, column 1", "kind"]);
     assert!(change(&["--no-filter"]).ok().object()["filter"].is_null());

@@ -1,4 +1,4 @@
-//! No message disappears in a filter or a route: it arrives, becomes a dead letter, or shows as failed.
+//! No message disappears in a filter or a route: it arrives, becomes a dead letter, or stays in the backlog.
 
 #![allow(clippy::unwrap_used)]
 
@@ -23,13 +23,13 @@ fn read(cluster: &Cluster, topic: &str, count: usize) -> Vec<Value> {
     all
 }
 
-/// Waits until a subscription has settled this many messages. Returns how many it has acknowledged, filtered out,
-/// failed and dead-lettered.
-fn totals(cluster: &Cluster, name: &str, settled: u64) -> [u64; 4] {
+/// Waits until a subscription has settled this many messages. Returns how many it has acknowledged, filtered out
+/// and dead-lettered.
+fn totals(cluster: &Cluster, name: &str, settled: u64) -> [u64; 3] {
     eventually(&format!("{name} has settled {settled} messages"), || {
         let listed = cluster.line("subscription ls --status -o json").ok().objects();
         let status = listed.into_iter().find(|it| it["name"] == name)?;
-        let totals = ["acknowledged", "filtered", "failed", "dead_lettered"];
+        let totals = ["acknowledged", "filtered", "dead_lettered"];
         let totals = totals.map(|total| status[format!("{total}_total")].as_u64().unwrap());
         (totals.iter().sum::<u64>() >= settled).then_some(totals)
     })
@@ -56,43 +56,45 @@ fn a_redrive_applies_the_condition_of_its_route() {
 }
 
 #[test]
-fn a_route_counts_every_message_that_it_skips_but_logs_only_a_few_warnings() {
+fn a_route_without_a_policy_keeps_its_failed_messages_until_its_rule_handles_them() {
     let cluster = cluster_with(1, &["orders", "large"]);
-    publish(&cluster, "orders", &[r#"{"total":500}"#; 1_000]);
+    let mut orders = vec![r#"{"total":500}"#; 200];
+    orders.extend([r#"{"total":5}"#, r#"{"total":500,"customer":7}"#]);
+    publish(&cluster, "orders", &orders);
     cluster.line("route create r --from orders --to large --start earliest --key json.customer").ok();
-    assert_eq!(totals(&cluster, "r", 1_000), [0, 0, 1_000, 0]);
-    let log = || std::fs::read_to_string(&cluster.node(1).log).unwrap();
-    let warnings = eventually("a warning", || Some(log().matches("a route skips").count()).filter(|it| *it > 0));
-    assert!(warnings < 10, "{warnings} warnings");
+    assert_eq!(totals(&cluster, "r", 1), [1, 0, 0]);
+    let log = std::fs::read_to_string(&cluster.node(1).log).unwrap();
+    assert!((1..10).contains(&log.matches("a route fails").count()), "{log}");
+
+    cluster.line("route update r --when json.total<100 --key json.total").ok();
+    let [acknowledged, filtered, _] = totals(&cluster, "r", 202);
+    assert!(acknowledged >= 2 && filtered > 0, "{acknowledged} acknowledged, {filtered} filtered out");
 }
 
 #[test]
-fn a_message_on_which_a_filter_or_route_expression_fails_is_dead_lettered_or_counted_also_after_a_failover() {
+fn a_message_for_which_an_expression_fails_is_a_dead_letter_or_stays_also_after_a_failover() {
     let cluster = cluster_with(3, &["orders", "large", "odd"]);
     let rule = "--from orders --to large --when json.total>100 --key json.customer";
-    cluster.line(&format!("route create keeps {rule} --dead-letters odd")).ok();
-    cluster.line(&format!("route create skips {rule}")).ok();
-    cluster.line("subscription create plain --topic orders --filter json.total>100").ok();
-    let long = json!({ "total": 500, "lines": "x".repeat(70_000) }).to_string();
-    let orders = [r#"{"total":5}"#, &long, r#"{"total":500"#, r#"{"total":500}"#, r#"{"total":500,"customer":7}"#];
+    cluster.line(&format!("route create letters {rule} --dead-letters odd")).ok();
+    cluster.line(&format!("route create waits {rule}")).ok();
+    let long = json!({ "total": 500, "customer": 7, "lines": "x".repeat(70_000) }).to_string();
+    let orders = [r#"{"total":5}"#, &long, r#"{"total":500"#, r#"{"total":"many"}"#, r#"{"total":500}"#];
     publish(&cluster, "orders", &orders);
-    cluster.line("sub plain --count 2").ok();
 
     read(&cluster, "large", 2);
-    let letters = read(&cluster, "odd", 3);
-    assert!(letters.iter().map(|it| &it["data"]).eq(&orders[1..4]));
-    let no_json = "filter: the data isn't JSON, or has more than 65536 bytes";
-    assert_eq!(letters[0]["attributes"]["quorate.last_error"], no_json);
-    let all_totals = || ["keeps", "skips", "plain"].map(|name| totals(&cluster, name, 5));
-    assert_eq!(all_totals(), [[1, 1, 0, 3], [1, 1, 3, 0], [2, 1, 2, 0]]);
+    assert!(read(&cluster, "odd", 3).iter().map(|it| &it["data"]).eq(&orders[2..]));
+    let all_totals = || [totals(&cluster, "letters", 5), totals(&cluster, "waits", 3)];
+    assert_eq!(all_totals(), [[1, 1, 3], [1, 2, 0]]);
 
     cluster.line(&format!("dev kill {}", cluster.leader("orders", 0))).ok();
-    assert_eq!(all_totals(), [[1, 1, 0, 3], [1, 1, 3, 0], [2, 1, 2, 0]]);
+    assert_eq!(all_totals(), [[1, 1, 3], [1, 2, 0]]);
     let messages = read(&cluster, "orders", 5);
-    assert!(outcome(&cluster, &messages[0], "skips").starts_with("skipped"));
-    assert_eq!(outcome(&cluster, &messages[2], "keeps"), format!("dead_lettered: {no_json:?}"));
-    assert_eq!(outcome(&cluster, &messages[2], "plain"), format!("failed: {no_json:?}"));
-    assert_eq!(outcome(&cluster, &messages[3], "skips"), "failed: \"ordering_key: No such key: customer\"");
+    assert!(outcome(&cluster, &messages[2], "waits").starts_with("skipped"));
+    assert_eq!(outcome(&cluster, &messages[2], "letters"), "dead_lettered: \"filter: the data isn't JSON\"");
+    let cause = format!("subscription waits fails for message {}", messages[3]["message_id"].as_str().unwrap());
+    eventually("a finding names the message", || {
+        cluster.line("diagnose backlog").text().contains(&cause).then_some(())
+    });
 }
 
 #[test]
@@ -104,7 +106,7 @@ fn a_route_waits_if_more_messages_fail_than_the_dead_letter_outbox_holds() {
     let lines: Vec<String> = (0..150).map(|number| format!("broken {number}")).chain(["true".to_owned()]).collect();
     publish(&cluster, "in", &lines.iter().map(String::as_str).collect::<Vec<_>>());
     cluster.line("route create r --from in --to out --when json --dead-letters odd --start earliest").ok();
-    assert_eq!(totals(&cluster, "r", 151), [1, 0, 0, 150]);
+    assert_eq!(totals(&cluster, "r", 151), [1, 0, 150]);
     assert!(read(&cluster, "odd", 150).iter().map(|it| &it["data"]).eq(&lines[..150]));
 }
 
@@ -126,7 +128,7 @@ fn a_message_of_the_default_size_limit_reaches_all_16_destinations_of_a_route() 
     let large = "x".repeat(1 << 20);
     let lines = ["before", &large, &large, "after"];
     publish(&cluster, "in", &lines);
-    assert_eq!(totals(&cluster, "r", 4), [4, 0, 0, 0]);
+    assert_eq!(totals(&cluster, "r", 4), [4, 0, 0]);
     for name in names {
         assert!(read(&cluster, &name, 4).iter().map(|it| &it["data"]).eq(&lines), "{name}");
     }
@@ -137,15 +139,16 @@ fn a_message_that_one_destination_refuses_reaches_the_others_and_is_reported() {
     let cluster = cluster_with(1, &["in", "big", "odd"]);
     cluster.line("topic create small --max-message-bytes 100").ok();
     cluster.line("route create keeps --from in --by all --to small --to big --dead-letters odd").ok();
-    cluster.line("route create skips --from in --by all --to small --to big").ok();
+    cluster.line("route create waits --from in --by all --to small --to big").ok();
     let long = "x".repeat(200);
     publish(&cluster, "in", &[&long, &long, "short"]);
-    assert_eq!([totals(&cluster, "keeps", 3), totals(&cluster, "skips", 3)], [[1, 0, 0, 2], [1, 0, 2, 0]]);
-    read(&cluster, "big", 6);
+    assert_eq!([totals(&cluster, "keeps", 3), totals(&cluster, "waits", 1)], [[1, 0, 2], [1, 0, 0]]);
+    // Without a dead-letter policy, no destination gets a copy until all take theirs.
+    read(&cluster, "big", 4);
     read(&cluster, "small", 2);
     let error = read(&cluster, "odd", 2)[0]["attributes"]["quorate.last_error"].to_string();
     assert!(error.contains("topic small doesn't take it"), "{error}");
-    assert!(cluster.line("route test skips").ok().text().starts_with("3 messages: 1 routed, 0 skipped, 2 failed"));
+    assert!(cluster.line("route test waits").ok().text().starts_with("3 messages: 1 routed, 0 skipped, 2 failed"));
 }
 
 #[test]

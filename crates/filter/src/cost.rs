@@ -20,7 +20,6 @@ use quorate_model::limits::{
 use super::check::children;
 use super::loops::LOOP_PREFIX;
 use super::message::{ATTRIBUTES, JSON, VARIABLES};
-use crate::FILTER_JSON_BYTES_MAX;
 
 /// Highest cost of a filter, or of all expressions of a route together, for one message.
 pub(crate) const MESSAGE_COST_MAX: usize = 1_500_000;
@@ -28,6 +27,9 @@ pub(crate) const MESSAGE_COST_MAX: usize = 1_500_000;
 /// Highest cost that a new expression may have for the worst possible message. It is above [`MESSAGE_COST_MAX`] because
 /// the estimate is far too high for ordinary expressions: it assumes a list of 32,000 items where they expect a number.
 pub(crate) const ESTIMATE_MAX: usize = 16_000_000;
+
+/// The size of the JSON data that an estimate assumes. Larger data is rare, and [`MESSAGE_COST_MAX`] limits its cost.
+const ESTIMATED_JSON_BYTES: usize = 64 << 10;
 
 /// Cost of parsing one byte of JSON.
 pub(crate) const JSON_BYTE_COST: usize = 4;
@@ -135,8 +137,8 @@ impl Cost {
         let worst_at = |path: &Vec<Step>| {
             let enclosing = self.json.iter().filter(|(outer, _)| path.starts_with(outer));
             let rate = enclosing.fold(Rate::default(), |sum, (_, rate)| sum + *rate);
-            let digits = Size { values: FILTER_JSON_BYTES_MAX / 2, words: 0 };
-            rate.of(digits).max(rate.of(Size::text(FILTER_JSON_BYTES_MAX)))
+            let digits = Size { values: ESTIMATED_JSON_BYTES / 2, words: 0 };
+            rate.of(digits).max(rate.of(Size::text(ESTIMATED_JSON_BYTES)))
         };
         let json = self.json.keys().map(worst_at).max().unwrap_or(0);
         self.constant + self.attributes.of(attribute) * ATTRIBUTES_MAX + json

@@ -2,7 +2,7 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use quorate_model::Record;
 
-use super::cost::{JSON_BYTE_COST, MESSAGE_COST_MAX};
+use super::cost::JSON_BYTE_COST;
 use super::tests::{compile_and_evaluate, property_config, truncated};
 use super::{Filter, FilterFailure, Message, Template};
 
@@ -88,7 +88,7 @@ fn ordinary_filters_are_not_charged_for_json_values_that_they_do_not_read() {
 }
 
 #[test]
-fn templates_that_wrap_or_rearrange_maximum_size_json_are_within_the_cost_limit() {
+fn templates_that_wrap_or_rearrange_64_kib_of_json_are_within_the_cost_limit() {
     let record = record(&zeros());
     for text in ["json", "{'a': {'b': [json]}, 'c': attributes}", "size > 9 ? json : size > 5 ? json : [json]"] {
         let data = Template::compile_new(text).expect("accepted").apply(&Message::sample(&record));
@@ -134,7 +134,7 @@ fn mutated_expressions_never_panic_and_cost_at_least_one_unit_for_each_byte_of_o
             match template.apply(&message) {
                 Ok(output) => {
                     let parsing = if output.len() > 9_000 { data.len() * JSON_BYTE_COST } else { 0 };
-                    prop_assert!(output.len() + parsing <= message.cost() && message.cost() <= MESSAGE_COST_MAX);
+                    prop_assert!(output.len() + parsing <= message.cost() && message.is_within_limit());
                 }
                 Err(failure) => prop_assert!(!matches!(failure, FilterFailure::Panicked), "{text}"),
             }

@@ -9,12 +9,15 @@ use quorate_model::limits::FILTER_BYTES_MAX;
 use super::check::FUNCTIONS;
 use super::cost::{ESTIMATE_MAX, MESSAGE_COST_MAX};
 use super::loops::NESTED_LOOPS_MAX;
-use super::message::{JSON, VARIABLES};
+use super::message::VARIABLES;
 use crate::{FILTER_JSON_BYTES_MAX, FILTER_NESTING_MAX};
 
 /// Most characters of an error text from the `cel` crate. It is cut off there, because it may quote a message's
 /// attributes or data.
 const TEXT_CHARS_MAX: usize = 200;
+
+/// The name of the type of `null`.
+const NULL: &str = "null_type";
 
 /// Why an expression was rejected at compile time.
 #[derive(Debug, thiserror::Error)]
@@ -65,13 +68,17 @@ pub(crate) enum Problem {
 }
 
 /// Why evaluating an expression failed for a message.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the text of each error describes it")]
 pub enum FilterFailure {
     #[error("{}", shortened(.0))]
     Execution(ExecutionError),
-    #[error("the data isn't JSON, or has more than {FILTER_JSON_BYTES_MAX} bytes")]
+    #[error("the data isn't JSON")]
     NoJson,
+    #[error("the JSON data has {bytes} bytes, the limit is {FILTER_JSON_BYTES_MAX}")]
+    JsonTooLarge { bytes: usize },
+    #[error("the JSON data can't be read: {0}")]
+    JsonUnreadable(String),
     #[error("its cost for this message is above the limit of {MESSAGE_COST_MAX}")]
     TooCostly,
     #[error("it returns {kind}, which can't be written as text")]
@@ -83,6 +90,20 @@ pub enum FilterFailure {
 }
 
 impl FilterFailure {
+    /// Whether the message merely lacks what the expression reads: an attribute, a field, an item of a list, or JSON
+    /// data. A field that is `null` counts as missing.
+    pub fn is_missing_value(&self) -> bool {
+        match self {
+            Self::NoJson | Self::Execution(ExecutionError::NoSuchKey(_) | ExecutionError::IndexOutOfBounds(_)) => true,
+            // These operators select a field or an item, and have no overload for a value that has none.
+            Self::Execution(ExecutionError::NoSuchOverload(call)) => {
+                ["_._", "_[_]"].contains(&call.function()) || call.argument_types().iter().any(|name| name == NULL)
+            }
+            Self::Execution(ExecutionError::UnexpectedType { got, .. }) => got == NULL,
+            _ => false,
+        }
+    }
+
     /// The error's text for the node's log. It leaves out the evaluator's own text, which may quote values from the
     /// message.
     pub fn without_data(&self) -> String {
@@ -157,18 +178,14 @@ impl FilterFailure {
                     | ExecutionError::ValuesNotComparable(..)
                     | ExecutionError::UnsupportedKeyType(_)
             ),
-            Self::NoJson | Self::TooCostly | Self::NoText { .. } | Self::Panicked => false,
+            _ => false,
         }
     }
 }
 
 impl From<ExecutionError> for FilterFailure {
     fn from(error: ExecutionError) -> Self {
-        match &error {
-            // Variable names are checked at compile time, and only `json` can be missing from a message.
-            ExecutionError::UndeclaredReference(name) if **name == *JSON => Self::NoJson,
-            _ => Self::Execution(error),
-        }
+        Self::Execution(error)
     }
 }
 

@@ -6,16 +6,26 @@ use cel::Value;
 use cel::common::types::{CelBool, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString, CelUInt};
 use cel::common::value::Val;
 use cel::objects::Key;
+use serde::de::IgnoredAny;
 use serde_json::Value as Json;
 
-use crate::FILTER_JSON_BYTES_MAX;
+use crate::{FILTER_JSON_BYTES_MAX, FilterFailure};
 
-/// Parses a message's data. `None` if it isn't JSON, or is longer than [`FILTER_JSON_BYTES_MAX`].
-pub(crate) fn read(data: &[u8]) -> Option<Box<dyn Val>> {
-    if data.len() > FILTER_JSON_BYTES_MAX {
-        return None;
-    }
-    serde_json::from_slice(data).ok().map(value)
+/// Parses a message's data. JSON beyond the parser's limits on size, nesting and numbers is told apart from other data,
+/// because it may have the fields that a filter looks for.
+pub(crate) fn read(data: &[u8]) -> Result<Box<dyn Val>, FilterFailure> {
+    let text = str::from_utf8(data).map_err(|_| FilterFailure::NoJson)?;
+    let failure = if text.len() > FILTER_JSON_BYTES_MAX {
+        FilterFailure::JsonTooLarge { bytes: text.len() }
+    } else {
+        match serde_json::from_str(text) {
+            Ok(json) => return Ok(value(json)),
+            Err(error) => FilterFailure::JsonUnreadable(error.to_string()),
+        }
+    };
+    // This checks only the syntax, and builds no values.
+    let is_json = serde_json::from_str::<IgnoredAny>(text).is_ok();
+    Err(if is_json { failure } else { FilterFailure::NoJson })
 }
 
 fn value(json: Json) -> Box<dyn Val> {

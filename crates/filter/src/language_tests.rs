@@ -135,7 +135,7 @@ fn exists_and_all_test_the_items_of_a_list() {
             ("json.lines[0].sku.all(x, true)", "Unexpected type: got 'string', want 'list or map'"),
         ],
     );
-    assert_rendered("no", &[("json.all(x, true)", "the data isn't JSON, or has more than 65536 bytes")]);
+    assert_rendered("no", &[("json.all(x, true)", "the data isn't JSON")]);
     for (text, expected) in [
         ("[1].all(json, true)", "a loop's variable can't be named \"json\""),
         ("[1].all(x, true) && x == 1", "there is no variable \"x\""),

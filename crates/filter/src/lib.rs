@@ -33,11 +33,12 @@ pub use self::template::Template;
 const FILTER_NESTING_MAX: u16 = 32;
 
 /// Maximum size of message data that an expression can parse as JSON.
-const FILTER_JSON_BYTES_MAX: usize = 64 << 10;
+const FILTER_JSON_BYTES_MAX: usize = 1 << 20;
 
 /// A compiled expression that returns true or false.
 #[derive(Debug)]
 pub struct Filter {
+    text: String,
     program: Program,
     reads_json: bool,
 }
@@ -47,7 +48,7 @@ impl Filter {
     /// of any cost, and these must load. Such a filter fails for each message for which it exceeds the cost limit.
     pub fn compile(text: &str) -> Result<Self, FilterError> {
         let (program, check::References { attributes, reads_json, .. }) = Program::parse(text, Cost::of_filter)?;
-        let filter = Self { program, reads_json };
+        let filter = Self { text: text.to_owned(), program, reads_json };
         filter.check_types(&Message::sample(&Default::default()))?;
         filter.check_types(&Message::sample(&message::record_with(attributes)))?;
         Ok(filter)
@@ -57,6 +58,11 @@ impl Filter {
     pub fn compile_new(text: &str) -> Result<Self, FilterError> {
         let filter = Self::compile(text)?;
         filter.program.check_estimate().map(|()| filter)
+    }
+
+    /// The text from which the filter was compiled.
+    pub fn text(&self) -> &str {
+        &self.text
     }
 
     /// Whether the filter parses the data of messages, which is its most expensive step.

@@ -91,7 +91,9 @@ impl Loop {
                 let scope = Scope { name: &self.variable, value, outer };
                 match self.predicate.run(message, Some(&scope), to_bool) {
                     Ok(result) => is_decided |= result == self.decisive,
-                    Err(error) => failure = failure.or(Some(error)),
+                    // A missing value in one item must not hide a real failure for another.
+                    Err(error) if failure.as_ref().is_none_or(FilterFailure::is_missing_value) => failure = Some(error),
+                    Err(_) => {}
                 }
             }
             match failure {

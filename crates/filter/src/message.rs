@@ -12,7 +12,7 @@ use quorate_model::{Offset, PartitionId, Record, TopicId};
 
 use super::cost::{JSON_BYTE_COST, MESSAGE_COST_MAX};
 use super::{json, pubsub};
-use crate::FILTER_JSON_BYTES_MAX;
+use crate::FilterFailure;
 
 pub(crate) const ATTRIBUTES: &str = "attributes";
 pub(crate) const JSON: &str = "json";
@@ -33,10 +33,10 @@ pub struct Message<'a> {
     /// The attributes, plus those that Pub/Sub adds to a dead letter. The map is built on first use, and only for an
     /// expression that names one of the added attributes.
     attributes_with_pubsub_source: OnceLock<CelMap<'a>>,
-    /// The value of the variable `json`, parsed on first use. `None` if the data isn't JSON or is too long.
-    json: OnceLock<Option<Box<dyn Val>>>,
+    /// The value of the variable `json`, parsed on first use.
+    json: OnceLock<Result<Box<dyn Val>, FilterFailure>>,
     /// The cost charged so far. It is atomic only because the evaluator requires `Sync`; one thread uses it at a time.
-    cost: AtomicUsize,
+    charged: AtomicUsize,
 }
 
 impl<'a> Message<'a> {
@@ -50,7 +50,7 @@ impl<'a> Message<'a> {
             attributes: OnceLock::new(),
             attributes_with_pubsub_source: OnceLock::new(),
             json: OnceLock::new(),
-            cost: AtomicUsize::new(0),
+            charged: AtomicUsize::new(0),
         }
     }
 
@@ -59,36 +59,30 @@ impl<'a> Message<'a> {
         Self::new("", PartitionId::new(TopicId::new(0), 0), Offset::ZERO, record)
     }
 
-    /// The cost charged so far, in units of a few nanoseconds. A loop over messages can use it to decide when to yield.
+    /// The work done so far, in units of a few nanoseconds. A loop over messages can use it to decide when to yield.
     pub fn cost(&self) -> usize {
-        self.cost.load(Ordering::Relaxed)
+        // Parsing doesn't count towards the cost limit, because the size of the data already limits it.
+        let parsed_bytes = self.json.get().map_or(0, |_| self.record.data.len());
+        self.charged.load(Ordering::Relaxed).saturating_add(parsed_bytes * JSON_BYTE_COST)
     }
 
     /// Adds to the cost. Returns whether the total is within [`MESSAGE_COST_MAX`].
     pub(crate) fn charge(&self, cost: usize) -> bool {
-        let total = self.cost().saturating_add(cost);
-        self.cost.store(total, Ordering::Relaxed);
+        let total = self.charged.load(Ordering::Relaxed).saturating_add(cost);
+        self.charged.store(total, Ordering::Relaxed);
         self.is_within_limit()
     }
 
     pub(crate) fn is_within_limit(&self) -> bool {
-        self.cost() <= MESSAGE_COST_MAX
+        self.charged.load(Ordering::Relaxed) <= MESSAGE_COST_MAX
     }
 
     pub(crate) fn attribute_list(&self) -> &[(String, String)] {
         &self.record.attributes
     }
 
-    fn json(&self) -> Option<&dyn Val> {
-        let parse = || {
-            let data = &self.record.data;
-            // The size of the data already limits the work of parsing, so parsing is charged but never refused.
-            if data.len() <= FILTER_JSON_BYTES_MAX {
-                self.charge(data.len() * JSON_BYTE_COST);
-            }
-            json::read(data)
-        };
-        self.json.get_or_init(parse).as_deref()
+    pub(crate) fn json(&self) -> Result<&dyn Val, &FilterFailure> {
+        self.json.get_or_init(|| json::read(&self.record.data)).as_deref()
     }
 
     fn attributes(&self) -> &CelMap<'a> {
@@ -129,7 +123,7 @@ impl VariableResolver for Message<'_> {
             PUBLISHER => text(self.record.publisher.as_deref().unwrap_or_default()),
             "priority" => number(self.record.options.priority),
             "size" => number(self.record.data.len()),
-            JSON => CowVal::Borrowed(self.json()?),
+            JSON => CowVal::Borrowed(self.json().ok()?),
             _ => return None,
         })
     }

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
+use cel::common::ast::{Expr, operators};
 use cel::common::types::CelBool;
 use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
@@ -127,8 +128,17 @@ impl Program {
             Variables { message, program: self, scope, charged: AtomicU64::new(0), failures: Mutex::default() };
         let mut context = Context::with_env(Arc::clone(&ENVIRONMENT));
         context.set_variable_resolver(&variables);
-        let value = Value::resolve_val(&self.expression, &context).map_err(|error| variables.failure(error))?;
-        convert(value.as_ref())
+        convert(variables.value(&self.expression, &context)?.as_ref())
+    }
+}
+
+/// The operands of `||` or `&&`, and the value with which one of them decides the result.
+fn logical_operands(node: &Expression) -> Option<(&Expression, &Expression, bool)> {
+    let Expr::Call(call) = &node.expr else { return None };
+    match (call.func_name.as_str(), call.args.as_slice()) {
+        (operators::LOGICAL_OR, [left, right]) => Some((left, right, true)),
+        (operators::LOGICAL_AND, [left, right]) => Some((left, right, false)),
+        _ => None,
     }
 }
 
@@ -141,6 +151,30 @@ pub(crate) fn to_bool(value: &dyn Val) -> Result<bool, FilterFailure> {
 }
 
 impl Variables<'_, '_> {
+    /// Evaluates an expression. Its outermost `||` and `&&` are evaluated here, because the `cel` crate reports only the
+    /// right operand's failure if both fail, and a missing value would then hide a real failure.
+    fn value<'e, 'v>(
+        &self,
+        node: &'e Expression,
+        context: &'e Context<'_, 'v>,
+    ) -> Result<CowVal<'e, 'v>, FilterFailure> {
+        let Some((left, right, decisive)) = logical_operands(node) else {
+            return Value::resolve_val(node, context).map_err(|error| self.failure(error));
+        };
+        let operand = |node| to_bool(self.value(node, context)?.as_ref());
+        let result = match operand(left) {
+            Ok(left) if left == decisive => decisive,
+            Ok(_) => operand(right)?,
+            Err(left) => match operand(right) {
+                Ok(right) if right == decisive => decisive,
+                // With a missing value, `&&` can't be true, whatever the other operand is. `||` still could be.
+                Err(right) if left.is_missing_value() == decisive => return Err(right),
+                Ok(_) | Err(_) => return Err(left),
+            },
+        };
+        Ok(CowVal::owned(CelBool::from(result)))
+    }
+
     /// Charges the costs that depend on a variable's value, once. Returns whether the message is within its limit.
     fn charge(&self, bit: usize, variable: &str, value: &dyn Val) -> bool {
         if self.charged.fetch_or(1 << bit, Ordering::Relaxed) & (1 << bit) == 0 {
@@ -155,9 +189,14 @@ impl Variables<'_, '_> {
         result.map_err(|failure| failures.insert(variable.to_owned(), failure)).ok()
     }
 
-    /// Converts the evaluator's error, or replaces it by the failure of the loop that it refers to.
+    /// Converts the evaluator's error, or replaces it by the failure of the loop or the data that it refers to.
     fn failure(&self, error: ExecutionError) -> FilterFailure {
         let ExecutionError::UndeclaredReference(name) = &error else { return error.into() };
+        if name.as_str() == JSON
+            && let Err(failure) = self.message.json()
+        {
+            return failure.clone();
+        }
         let of_loop = self.failures.lock().remove(name.as_str());
         of_loop.unwrap_or_else(|| error.into())
     }

@@ -87,8 +87,48 @@ fn an_expression_can_read_the_data_as_json() {
         assert_eq!(evaluate(text, data), Ok(true), "{text}");
     }
     assert_eq!(evaluate("json.colour == 'red'", data), Err("No such key: colour".to_owned()));
-    assert_eq!(evaluate("json.total > 1", "five"), Err("the data isn't JSON, or has more than 65536 bytes".to_owned()));
+    assert_eq!(evaluate("json.total > 1", "five"), Err("the data isn't JSON".to_owned()));
     assert_eq!(evaluate("size == 4 || json.total > 1", "five"), Ok(true));
+}
+
+#[test]
+fn a_missing_value_is_told_apart_from_a_real_failure() {
+    let outcome = |text: &str, data: &str| {
+        let record = Record { data: data.to_owned().into(), ..order() };
+        match Filter::compile_new(text).expect("a valid filter").matches(&Message::sample(&record)) {
+            Ok(result) => result.to_string(),
+            Err(failure) => if failure.is_missing_value() { "missing" } else { "failed" }.to_owned(),
+        }
+    };
+    let sized = |bytes: usize| format!(r#"{{"total":500,"lines":"{}"}}"#, "x".repeat(bytes - 24));
+    let too_large = sized((1 << 20) + 1);
+    for (text, data, expected) in [
+        ("json.total > 100", sized(1 << 20).as_str(), "true"),
+        ("json.total > 100", &too_large, "failed"),
+        ("json.total > 100", &too_large[1..], "missing"),
+        ("json.total > 100", &"x".repeat(2 << 20), "missing"),
+        ("json.total > 100", &("[".repeat(200) + &"]".repeat(200)), "failed"),
+        ("json.total > 100", r#"{"total":"many"}"#, "failed"),
+        ("json.total > 100", r#"{"total":null}"#, "missing"),
+        ("json.total * 2 > 100", r#"{"total":null}"#, "missing"),
+        ("json.name.startsWith('a')", r#"{"name":null}"#, "missing"),
+        ("json.total > 100", "{}", "missing"),
+        ("json.total > 100", "[]", "missing"),
+        ("json['total'] > 100", "[]", "missing"),
+        ("json['total'] > 100", "7", "missing"),
+        ("has(json.total)", "[]", "missing"),
+        ("json.a.b == 1", r#"{"a":7}"#, "missing"),
+        ("json[0] == 1", "[]", "missing"),
+        ("json.lines.exists(x, x > 1)", r#"{"lines":null}"#, "missing"),
+        ("attributes.colour != 'red'", "", "missing"),
+        ("json.total > 100 || attributes.colour == 'red'", &too_large, "failed"),
+        ("attributes.colour == 'red' || json.total > 100", &too_large, "failed"),
+        ("attributes.colour == 'red' && json.total > 100", &too_large, "missing"),
+        ("json.total > 100 && attributes.colour == 'red'", &too_large, "missing"),
+        ("json.exists(x, x.n > 1)", r#"[{},{"n":"many"},{}]"#, "failed"),
+    ] {
+        assert_eq!(outcome(text, data), expected, "{text} for {data:.40}");
+    }
 }
 
 #[test]

@@ -22,6 +22,9 @@ use crate::checkpoint_formats::up_to_redrives;
 const SOURCE: PartitionId = PartitionId::new(TopicId::new(1), 0);
 pub(crate) const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(7);
 
+/// A settlement of an earlier release: the filter didn't match offset 0, and failed for offset 1 with the error "no".
+const SKIPS_A_FAILURE: &[u8] = &[32, 0, 7, 1, 1, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 5, 0, 1, 1, 1, 2, 110, 111, 1, 1, 2];
+
 /// A partition with ten messages and one subscription, and its log.
 pub(crate) struct Partition {
     pub(crate) machine: PartitionMachine,
@@ -141,9 +144,8 @@ pub(crate) fn failed_route(offset: u64, dead_letters: bool) -> PartitionCommand 
 #[test]
 fn excluded_messages_are_counted_once_and_traced() {
     let mut partition = Partition::new();
-    let all = [Exclusion::Filtered, Exclusion::Failed("no".into()), Exclusion::DeadLetter("é".repeat(600))];
-    partition.exclude(&all[..2]);
-    partition.exclude(&all);
+    partition.apply(&PartitionCommand::decode(SKIPS_A_FAILURE).unwrap());
+    partition.exclude(&[Exclusion::Filtered, Exclusion::Filtered, Exclusion::DeadLetter("é".repeat(600))]);
     assert_eq!(partition.excluded(), ExclusionCounters { filtered: 1, failed: 1 });
     assert_eq!(partition.state().tally().dead_lettered, 1);
     let events = [Event::Skipped, Event::Failed("no".into()), Event::DeadLettered("é".repeat(256))];
@@ -153,7 +155,8 @@ fn excluded_messages_are_counted_once_and_traced() {
 #[test]
 fn counts_of_filtered_and_failed_messages_are_in_checkpoints_until_the_subscription_is_deleted() {
     let mut partition = Partition::new();
-    partition.exclude(&[Exclusion::Filtered, Exclusion::Filtered, Exclusion::Failed(String::new())]);
+    partition.apply(&PartitionCommand::decode(SKIPS_A_FAILURE).unwrap());
+    partition.exclude(&[const { Exclusion::Filtered }; 3]);
     let checkpoint = partition.machine.checkpoint();
     assert_eq!(PartitionMachine::restore(SOURCE, &checkpoint).as_ref(), Ok(&partition.machine));
     // One subscription, its id, its filtered and failed messages, and no redrives.
@@ -225,12 +228,12 @@ fn a_routes_copies_of_a_batch_are_logged_once_and_rejected_while_the_outbox_is_f
 
 #[test]
 fn commands_that_count_filtered_failed_and_lost_messages_keep_their_encoding_and_need_level_3() {
-    let settled = Partition::new().exclude(&[Exclusion::Filtered, Exclusion::Failed("no".into())]);
+    let settled = PartitionCommand::decode(SKIPS_A_FAILURE).unwrap();
     let lost = PartitionCommand::Account(Accounting::DeadLetterLost { subscription: SUBSCRIPTION, number: 4 });
     let encoded = [settled, lost, trim(0, 1), failed_route(3, true)].map(|command| command.encode().to_vec());
     assert!(encoded.iter().all(|command| command_level(command) == 3));
     let expected: [&[u8]; 4] = [
-        &[32, 0, 7, 1, 1, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 5, 0, 1, 1, 1, 2, 110, 111, 1, 1, 2],
+        SKIPS_A_FAILURE,
         &[32, 1, 7, 4],
         &[32, 2, 0, 10, 1, 7, 1, 4],
         &[33, 3, 5, 1, 7, 1, 1, 0, 0, 0, 3, 0, 0, 1, 0, 0, 0, 3, 2, 110, 111, 1],

@@ -3,10 +3,12 @@
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
 
 use crate::nodes::stream::{Stream, ids, texts};
 use crate::nodes::{self, Cluster, create, position, refusal};
 use quorate_proto::v1;
+use quorate_proto::v1::message_service_client::MessageServiceClient;
 use quorate_proto::v1::position::{Earliest, Position};
 use quorate_proto::v1::read_response::Content;
 use quorate_proto::v1::subscribe_request::Request;
@@ -147,10 +149,10 @@ async fn thousands_of_filtered_out_messages_use_none_of_a_subscribers_credit() {
         stream.send(Request::Credit(v1::Credit { messages: 1, bytes: 1 << 20, taken: 0, ends: false })).await;
     }
 
-    // All skipped messages are counted, including the one on which the filter fails.
+    // All skipped messages are counted, including the one that lacks the attribute.
     let expected = [
-        "quorate_filtered_messages_total{outcome=\"failed\",subscription=\"alarms\"} 1\n",
-        "quorate_filtered_messages_total{outcome=\"skipped\",subscription=\"alarms\"} 9995\n",
+        "quorate_filtered_messages_total{outcome=\"failed\",subscription=\"alarms\"} 0\n",
+        "quorate_filtered_messages_total{outcome=\"skipped\",subscription=\"alarms\"} 9996\n",
     ];
     let counted = async {
         loop {
@@ -210,6 +212,91 @@ async fn a_filter_change_applies_to_messages_not_yet_reached() {
     publish(&address, "orders", line(410, 411).collect()).await;
     assert_eq!(until(&mut stream, "coffee 410").await, ["tea 410", "coffee 410"]);
     drop(stream);
+    cluster.stop().await;
+}
+
+/// Waits until the subscription's status names the message at `offset` as the one that its filter fails for.
+async fn blocking_message(address: &str, name: &str, offset: u64) -> String {
+    let request = v1::GetSubscriptionRequest { name: name.to_owned(), without_status: false };
+    let blocked = async {
+        loop {
+            let got = nodes::subscriptions(address).await.get_subscription(request.clone()).await.unwrap().into_inner();
+            let status = &got.subscription.unwrap().partition_status[0];
+            if status.position_offset == Some(offset) && !status.filter_failed_message_id.is_empty() {
+                assert!(status.last_error.starts_with("filter: "), "{status:?}");
+                return status.filter_failed_message_id.clone();
+            }
+        }
+    };
+    tokio::time::timeout(nodes::TEST_TIMEOUT, blocked).await.expect("the message blocks")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_for_which_the_filter_fails_blocks_until_it_ends_or_the_subscription_changes() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "orders", 1).await;
+    create(&address, "odd", 1).await;
+    subscribe(&address, subscription("s", "orders", "int(attributes.kind) > 0")).await.unwrap();
+    let mut stream = Stream::open(&address, "s", 100).await;
+    let mut messages = MessageServiceClient::new(nodes::channel(&address).await);
+    let pair = |failing: v1::Message, text: &str| vec![failing, message(text, Some("1"), "")];
+    let failing = || message("failing", Some("one"), "");
+
+    let expire_at = Some((SystemTime::now() + Duration::from_secs(1)).into());
+    publish(&address, "orders", pair(v1::Message { expire_at, ..failing() }, "expired")).await;
+    assert_eq!(until(&mut stream, "expired").await, ["expired"]);
+
+    publish(&address, "orders", pair(failing(), "cancelled")).await;
+    let message_id = blocking_message(&address, "s", 2).await;
+    let request = v1::CancelMessageRequest { message_id, subscription: "s".to_owned(), ..Default::default() };
+    messages.cancel_message(request).await.unwrap();
+    assert_eq!(until(&mut stream, "cancelled").await, ["cancelled"]);
+
+    publish(&address, "orders", pair(failing(), "deleted")).await;
+    let request = v1::DeleteMessagesRequest { message_ids: vec![blocking_message(&address, "s", 4).await] };
+    messages.delete_messages(request).await.unwrap();
+    assert_eq!(until(&mut stream, "deleted").await, ["deleted"]);
+
+    publish(&address, "orders", pair(failing(), "changed")).await;
+    blocking_message(&address, "s", 6).await;
+    change(&address, "s", "attributes.kind == 'one' || int(attributes.kind) > 0").await.unwrap();
+    assert_eq!(until(&mut stream, "changed").await, ["failing", "changed"]);
+
+    publish(&address, "orders", pair(message("dead", Some("two"), ""), "policy")).await;
+    blocking_message(&address, "s", 8).await;
+    let dead_letter_policy = Some(v1::DeadLetterPolicy { topic: "odd".to_owned(), max_delivery_attempts: None });
+    let request = v1::UpdateSubscriptionRequest {
+        subscription: Some(v1::Subscription { dead_letter_policy, ..subscription("s", "", "") }),
+        update_mask: Some(prost_types::FieldMask { paths: vec!["dead_letter_policy".to_owned()] }),
+        ..Default::default()
+    };
+    nodes::subscriptions(&address).await.update_subscription(request).await.unwrap();
+    assert_eq!(until(&mut stream, "policy").await, ["policy"]);
+    subscribe(&address, subscription("letters", "odd", "")).await.unwrap();
+    assert_eq!(until(&mut Stream::open(&address, "letters", 1).await, "dead").await, ["dead"]);
+    drop(stream);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_gets_the_matches_before_a_message_for_which_its_filter_fails_and_then_an_error() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "orders", 1).await;
+    let order =
+        |text: &str, bytes: usize| message(&format!(r#"{{"{text}":500,"lines":"{}"}}"#, "x".repeat(bytes)), None, "");
+    let mistyped = message(r#"{"total":"many"}"#, None, "");
+    publish(&address, "orders", vec![order("sum", 0), order("total", 70_000), mistyped, order("total", 0)]).await;
+
+    let filter = "json.total > 100".to_owned();
+    let request = v1::ReadRequest { topic: "orders".to_owned(), stop_at_end: true, filter, ..Default::default() };
+    let mut responses = nodes::reader(&address).await.read(request).await.unwrap().into_inner();
+    let Some(Content::Messages(found)) = responses.message().await.unwrap().unwrap().content else { panic!() };
+    assert_eq!(found.messages.iter().map(|found| found.offset).collect::<Vec<_>>(), [1]);
+    let error = responses.message().await.unwrap_err();
+    assert_eq!(refusal(&error).1, "INVALID_FILTER");
+    assert!(error.message().contains("offset 2"), "{error}");
     cluster.stop().await;
 }
 
@@ -312,8 +399,9 @@ async fn a_filter_dry_run_counts_matches_and_changes_nothing() {
 
     let topic = || Source::Topic("orders".to_owned());
     let tested = test(&address, topic(), "attributes.kind == 'eu'", 1_000).await.unwrap();
-    assert_eq!((tested.tested, tested.matched, tested.failed), (400, 200, 100));
-    assert_eq!(tested.failure.unwrap().error, "No such key: kind");
+    assert_eq!((tested.tested, tested.matched, tested.failed), (400, 200, 0));
+    let failing = test(&address, topic(), "int(attributes.kind) > 0", 1_000).await.unwrap();
+    assert_eq!((failing.failed, failing.failure.is_some()), (300, true));
     assert_eq!(tested.matches.len(), 10);
     for shown in &tested.matches {
         let message = shown.message.as_ref().unwrap();

@@ -201,7 +201,7 @@ impl Metrics {
             tail_cache_bytes: make.gauge("tail_cache_bytes", "Bytes of the newest log entries kept in memory.")?,
             filtered: make.counters(
                 "filtered_messages_total",
-                "Messages not delivered because of a subscription's filter: it returned false (skipped) or failed.",
+                "Messages that a subscription's filter has passed over (skipped), and its evaluations that failed.",
                 &["subscription", "outcome"],
             )?,
             leases_lost: make.counters(

@@ -29,7 +29,9 @@ pub(super) fn backlog(facts: &Facts) -> Vec<Finding> {
     for it in facts.consumed() {
         let count = it.backlog.saturating_sub(it.scheduled);
         let is_unattended = !it.is_active && !it.accuracy.may_be_less && count > it.in_flight + it.delayed;
-        if it.open_breakers > 0 && !it.is_paused {
+        if let Some(message) = &it.filter_failed_message {
+            causes.push(failed_filter(&it.name, message));
+        } else if it.open_breakers > 0 && !it.is_paused {
             causes.push(open_breaker(it));
         } else if count > 0 && it.oldest.map_or(is_unattended, |age| age >= facts.stuck_after) {
             let (rule, why, remedy) = why_stuck(it);
@@ -40,12 +42,16 @@ pub(super) fn backlog(facts: &Facts) -> Vec<Finding> {
             causes.push(Subject::subscription(&it.name).found(rule, cause, remedy));
         }
     }
-    for (name, count) in facts.grown("quorate_filtered_messages_total{outcome=\"failed\",subscription=") {
-        let cause = format!("the filter of subscription {name} failed for {count} messages, which were skipped");
-        let remedy = format!("`quorate subscription test-filter --subscription {name}` shows why");
-        causes.push(Subject::subscription(name).found(Rule::FilterFailed, cause, remedy));
-    }
     causes
+}
+
+fn failed_filter(name: &str, message: &str) -> Finding {
+    let cause = format!("the filter of subscription {name} fails for message {message}, which holds up the later ones");
+    let remedy = format!(
+        "`quorate subscription get {name}` shows the error. Change the filter, add a dead-letter topic, or skip the \
+         message with `quorate message cancel {message} --subscription {name}`"
+    );
+    Subject::subscription(name).found(Rule::FilterFailed, cause, remedy)
 }
 
 fn open_breaker(SubscriptionFacts { name, backlog, open_breakers, .. }: &SubscriptionFacts) -> Finding {

@@ -148,6 +148,8 @@ pub struct SubscriptionFacts {
     pub accuracy: Accuracy,
     /// A limit that holds back its messages, and the value of that limit.
     pub reached_limit: Option<(DeliveryLimit, u64)>,
+    /// The id of a message for which its filter fails, and which holds up the later ones.
+    pub filter_failed_message: Option<String>,
     /// Whether a subscriber has used up a quota for reading in the last minute.
     pub is_throttled: bool,
     /// The messages that retention has lately removed before they were settled.

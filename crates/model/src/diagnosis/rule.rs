@@ -123,8 +123,8 @@ rules! {
     SlowEndpoint = "slow_endpoint", Warning, Some("QuorateBacklog");
     /// Subscribers don't keep up.
     SlowSubscribers = "slow_subscribers", Warning, Some("QuorateBacklog");
-    /// A filter has failed for some messages.
-    FilterFailed = "filter_failed", Warning, None;
+    /// A filter fails for a message, which holds up the later ones.
+    FilterFailed = "filter_failed", Critical, Some("QuorateFilterFailed");
     /// Dead letters wait to be redriven.
     DeadLetters = "dead_letters", Notice, Some("QuorateDeadLetters");
     /// A consumer group has members and an old lag, and makes no progress.
@@ -220,7 +220,6 @@ impl Rule {
             Self::PublishFailed
                 | Self::SlowDisk
                 | Self::SlowQuorum
-                | Self::FilterFailed
                 | Self::LeasesExpired
                 | Self::SubscribersDisconnected
                 | Self::CommitUnknown

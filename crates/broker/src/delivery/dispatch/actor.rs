@@ -148,8 +148,8 @@ struct DispatchLoop {
     records: Records,
     filtering: Filtering,
     filter_note: FilterNote,
-    /// The redriven messages of a route to which its condition hasn't been applied yet.
-    unchecked_redrives: Vec<Position>,
+    /// The redriven and failed messages of a route to which its condition hasn't been applied yet.
+    unchecked_retries: Vec<Position>,
     sessions: sessions::Sessions,
     /// The sessions at other nodes that have been asked for credit, and haven't granted any yet.
     asked: BTreeSet<SessionId>,
@@ -194,6 +194,8 @@ struct DispatchLoop {
     memory_retry_at: Option<Instant>,
     /// When to read ahead again, after a read from the tier has failed.
     read_retry_at: Option<Instant>,
+    /// When a message expires for which the filter fails, and which holds up the later ones.
+    unblock_at: Option<Instant>,
     /// When to try again to deliver messages that couldn't be read from the tier.
     delivery_retry_at: Option<Instant>,
     /// Whether the last step delivered nothing, because a session had no memory.
@@ -215,7 +217,7 @@ struct DispatchLoop {
 
 impl DispatchLoop {
     async fn serve(&mut self) -> End {
-        self.recheck_redriven();
+        self.recheck_retries();
         loop {
             if let Err(end) = self.run_once().await {
                 return end;
@@ -259,7 +261,7 @@ impl DispatchLoop {
 
         self.report_ended_leases();
         more |= self.dispatcher.expire_ready(now_ms, self.clock.time_of_day_ms(), |it| self.group.is_deleted(it)) > 0;
-        if !waits && self.check_redriven().await? {
+        if !waits && self.check_retries().await? {
             // Delivering frees buffer space for more reads.
             more |= self.deliver().await?;
         }
@@ -292,6 +294,7 @@ impl DispatchLoop {
             .chain(self.due_at())
             .chain(self.memory_retry_at)
             .chain(self.read_retry_at)
+            .chain(self.unblock_at)
             .chain(self.delivery_retry_at)
             .chain(self.figures_at)
             .min()
@@ -370,8 +373,9 @@ impl DispatchLoop {
             self.filtering.deleted();
             return Err(End::Deleted);
         };
-        if self.filtering.follow(info) {
-            self.recheck_redriven();
+        if self.filtering.follow(info, &map) {
+            self.dispatcher.unblock();
+            self.recheck_retries();
         }
         self.follow_filter();
         self.is_stopped = map.delivery_revoked(info).is_some();

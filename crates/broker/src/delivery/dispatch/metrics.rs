@@ -74,13 +74,16 @@ pub(crate) fn omitted(cluster: &Cluster) -> usize {
 /// A metric's name without its prefix, its help text, and the function that reads its value.
 type MetricSpec = (&'static str, &'static str, fn(&PartitionStatus) -> u64);
 
-const GAUGES: [MetricSpec; 12] = [
+const GAUGES: [MetricSpec; 13] = [
     ("backlog_messages", "Unsettled messages, also if in flight, retrying or scheduled.", |it| it.backlog_messages),
     ("backlog_inexact", "1 while the backlog or its age is a limit or an estimate.", |it| {
         (!it.accuracy.is_exact()).into()
     }),
     ("scheduled_messages", "Messages that wait for their delivery time.", scheduled),
     ("limit_reached", "1 while a limit holds back messages.", |status| status.reached_limit.is_some().into()),
+    ("filter_failed", "1 while a message for which the filter fails holds up the later ones.", |status| {
+        status.filter_failed_message.is_some().into()
+    }),
     ("in_flight_messages", "Messages in flight: delivered and not yet settled.", |status| status.in_flight_messages),
     ("delayed_messages", "Failed messages that wait for their next attempt.", |status| status.delayed_messages),
     ("dead_letters_waiting", "Dead letters not yet published to their topic.", |status| status.dead_letters_waiting),
@@ -93,13 +96,12 @@ const GAUGES: [MetricSpec; 12] = [
     }),
 ];
 
-const COUNTERS: [MetricSpec; 8] = [
+const COUNTERS: [MetricSpec; 7] = [
     ("acknowledged_total", "Messages acknowledged.", |status| status.acknowledged_total),
     ("redelivered_total", "Messages redelivered after a nack or an expired lease.", |status| status.redelivered_total),
     ("dead_lettered_total", "Messages that became dead letters.", |status| status.dead_lettered_total),
     ("lost_total", "Messages that retention removed before they were settled.", |status| status.lost_total),
     ("filtered_total", "Messages that the filter didn't match.", |status| status.filtered_total),
-    ("failed_total", "Messages for which the filter or route failed, except dead letters.", |it| it.failed_total),
     ("expired_total", "Messages that expired before they were acknowledged.", |status| status.expired_total),
     ("cancelled_total", "Messages that were cancelled.", |status| status.cancelled_total),
 ];

@@ -17,7 +17,7 @@ use super::status::{LeaderAction, StatusQuery};
 use crate::delivery::consumers::states::described;
 use crate::log::convert::packing::encoded_bytes;
 use crate::log::convert::{self, paging};
-use crate::log::read::filtering::PacedFilter as _;
+use crate::log::read::filtering::{PacedFilter as _, Selector};
 use crate::log::read::{Fetch, Fetched, Start};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -37,8 +37,8 @@ const ATTEMPTS_MAX: u32 = 3;
 
 /// The criteria that messages must match.
 struct Criteria {
-    /// The request's filter, and that of its subscription.
-    filters: Vec<Filter>,
+    filter: Option<Filter>,
+    subscription: Option<Selector>,
     ordering_key: String,
     before_ms: Option<u64>,
     without_data: bool,
@@ -99,13 +99,11 @@ impl Session {
         }
 
         let wanted = Criteria {
-            filters: [
-                Filter::optional(&request.filter)?,
-                Filter::optional(subscription.as_ref().map_or("", |it| &it.filter))?,
-            ]
-            .into_iter()
-            .flatten()
-            .collect(),
+            filter: Filter::optional(&request.filter)?,
+            subscription: subscription
+                .as_ref()
+                .map(|info| Selector::of(info, &self.cluster.map.current()))
+                .transpose()?,
             ordering_key: request.ordering_key,
             before_ms: match request.end_time {
                 Some(time) => Some(convert::time_ms(time, Reason::InvalidArgument, "end_time")?),
@@ -242,14 +240,17 @@ impl Session {
 }
 
 impl Criteria {
-    async fn includes(&self, partition: &Partition, offset: Offset, record: &Record) -> bool {
+    async fn includes(&self, partition: &Partition, offset: Offset, record: &Record) -> Result<bool, ApiError> {
         let key = self.ordering_key.is_empty() || record.ordering_key == self.ordering_key.as_bytes();
         let time = self.before_ms.is_none_or(|before_ms| record.timestamp_ms < before_ms);
         let mut matches = key && time;
-        for filter in &self.filters {
-            matches = matches && filter.finds(partition, offset, record).await;
+        if matches && let Some(subscription) = &self.subscription {
+            matches = subscription.verdict(partition, offset, record).await.may_match();
         }
-        matches
+        match &self.filter {
+            Some(filter) if matches => filter.verdict(partition, offset, record).await.for_reader(partition, offset),
+            _ => Ok(matches),
+        }
     }
 
     fn listed(&self, partition: &Partition, offset: Offset, record: Record) -> ListedMessage {
@@ -282,7 +283,7 @@ impl Page {
                 }
                 self.scanned += 1;
                 tokio::task::consume_budget().await;
-                if wanted.includes(partition, offset, &record).await && !self.take(partition, offset, record, wanted) {
+                if wanted.includes(partition, offset, &record).await? && !self.take(partition, offset, record, wanted) {
                     return Ok(Some(offset));
                 }
             }

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_filter::Filter;
 use quorate_model::access::Permission;
 use quorate_model::saga::bus_of;
 use quorate_model::{Executed, Reason, Record, SubscriptionInfo, SubscriptionName};
@@ -16,7 +15,7 @@ use quorate_proto::v1::{self, MessageState};
 use super::message_id;
 use crate::delivery::consumers::states::{self, described};
 use crate::log::convert;
-use crate::log::read::filtering::PacedFilter as _;
+use crate::log::read::filtering::{PacedFilter as _, Selector};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::partition::Partition;
@@ -156,10 +155,8 @@ impl Session {
         if subscription.topic != id.topic {
             return Err(ApiError::subscription_not_found(&name));
         }
-        let matches = match Filter::optional(&subscription.filter)? {
-            Some(filter) => filter.finds(&partition, id.offset, &record).await,
-            None => true,
-        };
+        let selector = Selector::of(&subscription, &self.cluster.map.current())?;
+        let matches = selector.verdict(&partition, id.offset, &record).await.may_match();
         let messages = vec![described(id.offset, &record, matches)];
         Ok(Some(StatusQuery { partition, subscription, messages, is_own_task }))
     }

@@ -31,6 +31,7 @@ use crate::delivery::dispatch::{
     AckAction, ConsumerIdentity, ConsumerKind, Credit, CreditWindow, Delivery, Event, PrefetchProgress, content_bytes,
 };
 use crate::features::transactions::engine::batches::{New, routed_batches};
+use crate::log::read::filtering::makes_dead_letters;
 use crate::platform::background::{Background, Wake, report};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -233,6 +234,8 @@ impl RouteWorker {
         self.rule.blocked = self.blocked();
         self.rule.unhealthy = health::unhealthy(&self.broker, self.subscription.id, self.rule.topics());
 
+        let has_policy = makes_dead_letters(&self.subscription, &self.broker.cluster.map.current());
+        let mut failed: BTreeMap<String, Vec<AckId>> = BTreeMap::new();
         let mut pending: Vec<RoutedDelivery> = Vec::new();
         let mut count = 0;
         let mut bytes = 0;
@@ -245,33 +248,24 @@ impl RouteWorker {
             }
             pace(self.rule.take_cost()).await;
 
-            let ack = delivery.ack_id;
-            let (messages, error) = match self.route(delivery).await {
-                Ok(routed) => routed,
-                // The message isn't at fault. The next worker has the current rule.
-                Err(why @ Unroutable::Outdated) => return Err(ApiError::new(Reason::TopicNotFound, why.to_string())),
-                Err(Unroutable::Unchecked(error)) => return Err(error),
-                Err(why) if self.subscription.dead_letter.is_some() => {
-                    self.dead_letter(ack, &why).await;
+            let routed = self.attempt(delivery).await?;
+            if let Some(error) = &routed.error {
+                // Without a policy, no destination gets its copy until all take theirs, because another attempt would
+                // repeat the copies that were published.
+                if !has_policy {
+                    failed.entry(error.clone()).or_default().push(routed.ack);
+                    continue;
+                } else if routed.messages.is_empty() {
+                    self.nack(vec![routed.ack], Some(0), error.clone()).await;
                     continue;
                 }
-                Err(why) => {
-                    let route = &self.subscription.name;
-                    if let Some(times) = self.warnings.note(0, "skipped") {
-                        let partition = self.partition.label();
-                        let offset = ack.position.offset();
-                        warn!(%route, partition, %offset, why = why.without_data(), times, "a route skips a message");
-                    }
-                    self.broker.cluster.metrics.filtered(route.as_str()).failed.inc();
-                    (Vec::new(), Some(why))
-                }
-            };
+            }
 
+            let messages = &routed.messages;
             let size: usize = messages.iter().map(|new| content_bytes(&new.record)).sum();
             let is_full = count + messages.len() > TRANSACTION_MESSAGES_MAX || bytes + size > TRANSACTION_DATA_BYTES;
             // One dead letter per transaction keeps the dead-letter outbox within its limit.
-            let has_letter =
-                self.subscription.dead_letter.is_some() && pending.last().is_some_and(|it| it.error.is_some());
+            let has_letter = pending.last().is_some_and(|it| it.error.is_some());
             if !pending.is_empty() && (is_full || has_letter || pending.len() >= TRANSACTION_MESSAGES_MAX) {
                 self.commit(std::mem::take(&mut pending)).await?;
                 count = 0;
@@ -280,9 +274,12 @@ impl RouteWorker {
 
             count += messages.len();
             bytes += size;
-            pending.push(RoutedDelivery { ack, messages, error: error.map(|why| limited_error(why.to_string())) });
+            pending.push(routed);
         }
-        if pending.is_empty() { Ok(()) } else { self.commit(pending).await }
+        for (error, acks) in failed {
+            self.nack(acks, None, error).await;
+        }
+        self.commit(pending).await
     }
 
     /// The route's destinations that take no messages now: the source's outbox for them is stalled, or they have
@@ -298,6 +295,27 @@ impl RouteWorker {
                 || map.topic_by_id(*id).is_some_and(|topic| is_full(topic.name.as_str()))
         };
         self.rule.topics().filter(is_blocked).collect()
+    }
+
+    /// Makes the copies of a delivery. Fails only for reasons that have nothing to do with its message.
+    async fn attempt(&mut self, delivery: Delivery) -> Result<RoutedDelivery, ApiError> {
+        let ack = delivery.ack_id;
+        let (messages, failure) = match self.route(delivery).await {
+            Ok(routed) => routed,
+            // The next worker has the current rule.
+            Err(why @ Unroutable::Outdated) => return Err(ApiError::new(Reason::TopicNotFound, why.to_string())),
+            Err(Unroutable::Unchecked(error)) => return Err(error),
+            Err(why) => {
+                if let Some(times) = self.warnings.note(0, "failed") {
+                    let route = &self.subscription.name;
+                    let partition = self.partition.label();
+                    let offset = ack.position.offset();
+                    warn!(%route, partition, %offset, why = why.without_data(), times, "a route fails for a message");
+                }
+                (Vec::new(), Some(why))
+            }
+        };
+        Ok(RoutedDelivery { ack, messages, error: failure.map(|why| limited_error(why.to_string())) })
     }
 
     /// Applies the rule to a message. Returns a copy for each destination that accepts it, and the reason of the first
@@ -335,11 +353,11 @@ impl RouteWorker {
         Ok((chosen.to.into_iter().map(new).collect(), chosen.left_out.into_iter().next().map(|(_, why)| why)))
     }
 
-    /// Nacks a message without a pause. It becomes a dead letter once the policy's attempts are used up.
-    async fn dead_letter(&self, ack: AckId, why: &Unroutable) {
-        let action = AckAction::Nack(Return::Failed { pause_ms: Some(0), error: limited_error(why.to_string()) });
+    /// Counts a failed attempt of each message. Without `pause_ms`, the next one follows the route's retry policy.
+    async fn nack(&self, acks: Vec<AckId>, pause_ms: Option<u64>, error: String) {
+        let action = AckAction::Nack(Return::Failed { pause_ms, error });
         let deadline = Deadline::after(SETTLEMENT_TIMEOUT);
-        settle::settle_at_leaders(&self.broker.dispatch, &self.subscription, &action, vec![ack], deadline).await;
+        settle::settle_at_leaders(&self.broker.dispatch, &self.subscription, &action, acks, deadline).await;
     }
 
     /// Publishes the results of deliveries and acknowledges these in one transaction. After an error they are
@@ -460,7 +478,7 @@ impl RouteWorker {
         if copies.is_empty() && failures.is_empty() {
             return Ok(PartitionCommand::Transact(transaction));
         }
-        let dead_letters = self.subscription.dead_letter.is_some() && !failures.is_empty();
+        let dead_letters = !failures.is_empty();
         let is_outbox_full = |machine: &quorate_model::PartitionMachine| {
             let all = machine.subscriptions();
             let id = self.subscription.id;

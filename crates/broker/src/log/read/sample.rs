@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
-use quorate_filter::{Filter, Message};
+use quorate_filter::Filter;
 use quorate_model::{Offset, Reason, Record, SubscriptionName, TopicName, TopicState};
 use quorate_proto::v1;
 use quorate_proto::v1::test_filter_request::Source;
 
+use super::filtering::{PacedFilter as _, Verdict};
 use super::{Fetched, Start};
 use crate::log::convert;
 use crate::platform::deadline::Deadline;
@@ -114,17 +115,17 @@ async fn try_on<T: Default>(
 fn try_one(tried: &mut v1::TestFilterResponse, partition: &Partition, filter: &Filter, offset: Offset, record: Record) {
     tried.tested += 1;
     let topic = partition.topic.as_str();
-    let verdict = filter.matches(&Message::new(topic, partition.id, offset, &record));
+    let (verdict, _) = filter.decide(partition, offset, &record);
     match verdict {
-        Ok(true) => {
+        Verdict::Take => {
             tried.matched += 1;
             if tried.matches.len() < TEST_FILTER_SHOWN {
                 let shown = Record { data: Default::default(), ..record };
                 tried.matches.push(convert::received_message(topic, partition.id, offset, shown));
             }
         }
-        Ok(false) => {}
-        Err(failure) => {
+        Verdict::Pass => {}
+        Verdict::Failed(failure) => {
             tried.failed += 1;
             tried.failure.get_or_insert_with(|| v1::FilterFailure {
                 message_id: convert::message_id(partition.id, offset),

@@ -31,6 +31,8 @@ pub(super) struct Search {
     memory: Option<OwnedSemaphorePermit>,
     /// Responses that haven't been sent yet.
     found: VecDeque<v1::ReadResponse>,
+    /// The failure of the filter that ends the read, once the messages before it are sent.
+    failure: Option<ApiError>,
     /// The resume offset, if it hasn't been reported to the reader yet.
     unreported: Option<Offset>,
     progress: Interval,
@@ -44,7 +46,18 @@ impl Search {
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let found = VecDeque::new();
         let compacted = Offset::ZERO;
-        Self { partition, fetch, filter, decoder, memory: None, found, unreported: None, progress, compacted }
+        Self {
+            partition,
+            fetch,
+            filter,
+            decoder,
+            memory: None,
+            found,
+            failure: None,
+            unreported: None,
+            progress,
+            compacted,
+        }
     }
 
     pub(super) fn responses(self) -> Reads {
@@ -60,6 +73,10 @@ impl Search {
         loop {
             if let Some(found) = self.found.pop_front() {
                 return Ok(Some(found));
+            }
+
+            if let Some(failure) = self.failure.take() {
+                return Err(failure);
             }
 
             self.memory = None;
@@ -97,8 +114,13 @@ impl Search {
         let mut found = Vec::new();
         let (records, memory) = self.decoder.records(stored, self.partition.id).await?;
         for (offset, record) in records.into_iter().filter(|(offset, _)| *offset >= self.fetch.start) {
-            if self.filter.finds(&self.partition, offset, &record).await {
-                found.push((offset, record));
+            match self.filter.verdict(&self.partition, offset, &record).await.for_reader(&self.partition, offset) {
+                Ok(true) => found.push((offset, record)),
+                Ok(false) => {}
+                Err(failure) => {
+                    self.failure = Some(failure);
+                    break;
+                }
             }
         }
         self.memory = memory;

@@ -247,6 +247,7 @@ fn subscription_facts(subscription: &Subscription) -> SubscriptionFacts {
         open_breakers: u32::try_from(open_breakers).unwrap_or(u32::MAX),
         accuracy: subscription.accuracy(),
         reached_limit: limits.find_map(|(name, value)| Some((DeliveryLimit::parse(name)?, *value))),
+        filter_failed_message: progress.values().find_map(|partition| partition.filter_failed_message.clone()),
         is_throttled: false,
         recently_lost: progress.values().map(|it| it.recently_lost).sum(),
         forecast: subscription.forecast(),

@@ -89,7 +89,7 @@ fn provoke(rule: Rule) -> Option<Facts> {
         Rule::MemoryLimit => backlog(|it| it.reached_limit = Some((DeliveryLimit::Memory, 0))),
         Rule::SlowEndpoint => backlog(|it| it.is_push = true),
         Rule::SlowSubscribers => backlog(|_| {}),
-        Rule::FilterFailed => metrics(r#"filtered_messages_total{outcome="failed",subscription="a"} 1"#),
+        Rule::FilterFailed => backlog(|it| it.filter_failed_message = Some(name())),
         Rule::DeadLetters => with(|it| it.dead_letters.insert(name(), 1)),
         Rule::GroupStalled => group(1, OLD),
         Rule::GroupBehind => group(1, Duration::ZERO),

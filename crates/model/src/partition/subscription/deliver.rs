@@ -272,6 +272,9 @@ pub struct Dispatcher {
     observed: Vec<Observation>,
     /// The messages of the next settlement that the filter has excluded.
     exclusions: Exclusions,
+    /// The messages for which the filter fails, and which can't become dead letters, each with its expiry time if it
+    /// has one. No lane is read beyond such a message.
+    blocking: BTreeMap<Position, Option<u64>>,
     /// Whether a retry from an earlier leader is due, but waits until the messages before it have been read.
     is_catching_up: bool,
     /// The messages before this offset can't be read at the moment, so they are held back.
@@ -343,6 +346,7 @@ impl Dispatcher {
             answers: Vec::new(),
             observed: Vec::new(),
             exclusions: Exclusions::default(),
+            blocking: BTreeMap::new(),
             is_catching_up: false,
             unreadable_before: Offset::ZERO,
             is_expiring: false,

@@ -13,12 +13,6 @@ use crate::limits::RETURN_ERROR_BYTES_MAX;
 use crate::partition::OffsetSet;
 use crate::partition::trace::Notes;
 
-/// Maximum number of different error texts in one settlement. Further failures are stored without a text.
-const ERRORS_MAX: usize = 64;
-
-/// Maximum number of ranges of failed messages in one settlement. Further failures are only counted.
-const RANGES_MAX: usize = 50_000;
-
 /// The most failed messages that one settlement records. It limits the work of applying a malformed command.
 const FAILED_MESSAGES_MAX: u64 = 1 << 28;
 
@@ -82,7 +76,8 @@ pub struct Lost {
 pub struct ExclusionCounters {
     /// Messages that the filter didn't match.
     pub filtered: u64,
-    /// Messages for which the filter or the route failed, and which didn't become dead letters.
+    /// Messages for which the filter or the route failed, and which didn't become dead letters. Only commands of
+    /// earlier releases skip such messages.
     pub failed: u64,
 }
 
@@ -90,7 +85,7 @@ pub struct ExclusionCounters {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exclusions {
     counters: ExclusionCounters,
-    /// The failed messages by error text, for traces only.
+    /// The failed messages by error text, for traces only. Only earlier releases list any.
     failures: BTreeMap<String, Vec<Range<Offset>>>,
 }
 
@@ -119,28 +114,6 @@ impl Exclusions {
 
     pub(super) fn add_filtered(&mut self, messages: u64) {
         self.counters.filtered += messages;
-    }
-
-    pub(super) fn add_failed(&mut self, offset: Offset, error: String) {
-        self.counters.failed += 1;
-        if self.ranges() >= RANGES_MAX {
-            return;
-        }
-        let keeps_text = self.failures.len() < ERRORS_MAX || self.failures.contains_key(&error);
-        let ranges = self.failures.entry(if keeps_text { error } else { String::new() }).or_default();
-        match ranges.last_mut().filter(|last| last.end == offset) {
-            Some(last) => last.end = offset.next(),
-            None => ranges.push(offset..offset.next()),
-        }
-    }
-
-    /// Whether the settlement should be proposed now, so that all failures appear in traces.
-    pub(super) fn is_half_full(&self) -> bool {
-        self.ranges() >= RANGES_MAX / 2
-    }
-
-    fn ranges(&self) -> usize {
-        self.failures.values().map(Vec::len).sum()
     }
 }
 

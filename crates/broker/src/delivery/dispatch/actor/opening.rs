@@ -92,7 +92,7 @@ impl DispatchLoop {
             records: initial.records,
             filtering: initial.filtering,
             filter_note: FilterNote::Check,
-            unchecked_redrives: Vec::new(),
+            unchecked_retries: Vec::new(),
             group: actor.group,
             partition: actor.partition,
             subscription: actor.subscription,
@@ -121,6 +121,7 @@ impl DispatchLoop {
             cluster: actor.cluster,
             letter: None,
             read_retry_at: None,
+            unblock_at: None,
             delivery_retry_at: None,
             last_letter: None,
             letters_at: Some(Instant::now()),
@@ -153,7 +154,8 @@ impl InitialState {
         // Pub/Sub front end stores its own settings. No other subscription has one.
         let uses_append_time = map.borrow().catalog.get(Kind::Subscription, info.name.as_str()).is_some();
         let records = actor.siblings.records(uses_append_time);
-        let filtering = Filtering::of(&info, actor.partition.clone(), Arc::clone(&actor.cluster.metrics));
+        let filtering =
+            Filtering::of(&info, &map.borrow(), actor.partition.clone(), Arc::clone(&actor.cluster.metrics));
 
         let clock = Clock::new(Arc::clone(&actor.cluster.env));
         let mut dispatcher = seeks::dispatcher(&info, &map.borrow(), &state, clock.now_ms());

@@ -14,6 +14,7 @@ use quorate_model::{Offset, Reason};
 use tokio::time::Instant;
 
 use super::{DispatchLoop, End};
+use crate::delivery::dispatch::filtering::{Blocking, FilteredRead};
 
 /// The pause before the next try, after a read from the tier has failed.
 pub(super) const TIER_RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -52,6 +53,7 @@ impl DispatchLoop {
     async fn read_next(&mut self) -> Result<bool, End> {
         let Progress { log_start, stable: end, end: log_end, deletions, .. } = *self.progress.borrow_and_update();
         self.follow_removals(log_start, deletions);
+        self.review_blocking();
 
         self.dispatcher.set_end(Lane::LOG, LanePosition::at(end));
         self.resume_lanes(end);
@@ -74,12 +76,17 @@ impl DispatchLoop {
             }
             NextRead::Lane { from, upto } => {
                 let filtered = !is_planted(Bug::FilterLostAtFailover) || self.term == 1;
-                let capacity = self.capacity_for_failed_messages();
-                self.filtering.begin_read(capacity);
+                self.begin_filtered_read();
                 let (read, candidates) = self.candidates(from, upto, log_start..end, filtered).await?;
-                let (read, excluded) = self.filtering.end_read(read);
+                let FilteredRead { excluded, stopped_at, blocking, .. } = self.filtering.end_read();
+                let read = stopped_at.unwrap_or(read);
                 let now_ms = self.clock.now_ms();
                 self.dispatcher.offer_filtered(from.lane, from.place..read, &candidates, excluded, now_ms);
+                if let Some(Blocking { place, expire_at_ms, error }) = blocking {
+                    self.consumer_stats.failed(&error);
+                    self.dispatcher.offer_failed(Position { lane: from.lane, place }, expire_at_ms);
+                    return Ok(true);
+                }
                 if read == from.place && from.place.offset >= end && from.lane != Lane::LOG && end < log_end {
                     self.suspend_lane(from, end);
                     return Ok(true);
@@ -102,18 +109,24 @@ impl DispatchLoop {
         self.is_stopped || self.dispatcher.is_paused()
     }
 
-    /// How many messages for which the filter fails may become dead letters in the next read. The read stops at the
-    /// first such message beyond that number. `None` means that such messages are skipped instead.
-    pub(super) fn capacity_for_failed_messages(&self) -> Option<usize> {
-        // A paused or stopped subscription reads only to find expired messages. It must not settle a message for which
-        // the filter fails.
-        if self.is_paused_or_stopped() {
-            return Some(0);
-        }
+    pub(super) fn begin_filtered_read(&mut self) {
+        // A paused or stopped subscription reads only to find expired messages. It must not make dead letters.
+        let is_halted = self.is_paused_or_stopped();
+        let capacity = self.dispatcher.dead_letter_capacity().map(|capacity| if is_halted { 0 } else { capacity });
+        self.filtering.begin_read(capacity, self.clock.time_of_day_ms());
+    }
 
-        // Only a route dead-letters the messages for which its filter fails.
-        let is_route = self.map.borrow().routes.contains_key(&self.subscription);
-        self.dispatcher.dead_letter_capacity().filter(|_| is_route)
+    /// Resumes reading at the messages that block no more, and sets the timer for the expiry of the others.
+    pub(super) fn review_blocking(&mut self) {
+        self.unblock_at = None;
+        if !self.dispatcher.is_blocked() {
+            return;
+        }
+        let now_ms = self.clock.time_of_day_ms();
+        let is_removed = |offset| offset < self.log_start || self.group.is_deleted(offset);
+        if let Some(expire_at_ms) = self.dispatcher.review_blocking(now_ms, is_removed) {
+            self.unblock_at = Instant::now().checked_add(Duration::from_millis(expire_at_ms - now_ms));
+        }
     }
 
     /// Whether a message waits for a retry, and has moved to the tier. Reading ahead skips such a message, because

@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::proposing::{beside, confirmed, propose};
 use super::reading::TIER_RETRY_PAUSE;
 use super::{DispatchLoop, End};
+use crate::delivery::dispatch::filtering::{Blocking, FilteredRead};
 use crate::delivery::dispatch::redrive::redrive_message;
 use crate::platform::limits::DEAD_LETTER_PAUSE;
 
@@ -101,18 +102,19 @@ impl DispatchLoop {
         matches!(fate, Some(Fate::Ended(MessageEnd::Acknowledged | MessageEnd::Expired)))
     }
 
-    /// Makes the actor apply a route's condition to all its redriven messages that have had no attempt yet.
-    pub(super) fn recheck_redriven(&mut self) {
+    /// Makes the actor apply a route's condition to its redriven and failed messages, so that a new condition can
+    /// exclude a message that the route keeps failing for.
+    pub(super) fn recheck_retries(&mut self) {
         let is_route = self.map.borrow().routes.contains_key(&self.subscription);
         if is_route && !self.filtering.wants_all() && !is_planted(Bug::RedriveIgnoresCondition) {
-            self.unchecked_redrives = self.dispatcher.redriven().collect();
+            self.unchecked_retries = self.dispatcher.retried().collect();
         }
     }
 
-    /// Applies a route's condition to its redriven messages, because the dispatcher delivers a retry without a filter.
+    /// Applies a route's condition to its retries, because the dispatcher delivers them without a filter.
     /// Returns whether all of them have been checked. Until then, nothing may be delivered to the route.
-    pub(super) async fn check_redriven(&mut self) -> Result<bool, End> {
-        if self.unchecked_redrives.is_empty() {
+    pub(super) async fn check_retries(&mut self) -> Result<bool, End> {
+        if self.unchecked_retries.is_empty() {
             return Ok(true);
         }
         // Otherwise only `deliver` clears these timers, and it doesn't run until the check has ended. A timer that has
@@ -126,38 +128,47 @@ impl DispatchLoop {
         }
 
         let mut waiting = Vec::new();
-        while let Some(position) = self.unchecked_redrives.pop() {
-            match self.check_redriven_message(position).await {
+        while let Some(position) = self.unchecked_retries.pop() {
+            match self.check_retry(position).await {
                 Ok(true) => {}
                 Ok(false) => waiting.push(position),
                 Err(End::Read(error)) if error.reason() == Reason::TierUnavailable => {
                     self.read_retry_at = Some(Instant::now() + TIER_RETRY_PAUSE);
                     waiting.push(position);
-                    waiting.append(&mut self.unchecked_redrives);
+                    waiting.append(&mut self.unchecked_retries);
                 }
                 Err(end) => return Err(end),
             }
         }
-        self.unchecked_redrives = waiting;
-        Ok(self.unchecked_redrives.is_empty())
+        self.unchecked_retries = waiting;
+        Ok(self.unchecked_retries.is_empty())
     }
 
-    /// Applies the route's condition to one redriven message, and settles the message if it is excluded. Returns
+    /// Applies the route's condition to one retry, and settles the message if it is excluded. Returns
     /// `false` if the message must be checked again later. That is so if the condition's evaluation fails, and the
-    /// message can't become a dead letter now, because the route is paused or has too many unsent letters.
-    async fn check_redriven_message(&mut self, position: Position) -> Result<bool, End> {
+    /// message can't become a dead letter now, because the route has no policy, is paused, or has too many unsent
+    /// letters.
+    async fn check_retry(&mut self, position: Position) -> Result<bool, End> {
         let offset = position.offset();
-        if offset < self.log_start || self.group.first_kept(offset) != offset {
+        if offset < self.log_start || self.group.first_kept(offset) != offset || !self.dispatcher.is_retried(position) {
             return Ok(true);
+        }
+        if self.dispatcher.is_blocking(position) {
+            return Ok(false);
         }
         let record = self.records.record(offset).await.map_err(End::Read)?;
 
-        self.filtering.begin_read(self.capacity_for_failed_messages());
+        self.begin_filtered_read();
         let is_wanted = self.filtering.wants(position.place, &record).await;
-        let (_, mut excluded) = self.filtering.end_read(position.place);
+        let FilteredRead { mut excluded, blocking, .. } = self.filtering.end_read();
+        if let Some(Blocking { expire_at_ms, error, .. }) = blocking {
+            self.consumer_stats.failed(&error);
+            self.dispatcher.block_at(position, expire_at_ms);
+            self.review_blocking();
+        }
         let Some((_, exclusion)) = excluded.pop() else { return Ok(is_wanted) };
 
-        self.dispatcher.exclude_redriven(position, exclusion, self.clock.now_ms());
+        self.dispatcher.exclude_retried(position, exclusion, self.clock.now_ms());
         Ok(true)
     }
 }

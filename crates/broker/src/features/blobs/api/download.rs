@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use futures::stream::{self, StreamExt};
-use quorate_filter::Filter;
 use quorate_model::blob::{BlobReference, CHUNK_BYTES};
 use quorate_model::{MessageId, Reason, Record, SubscriptionInfo};
 use quorate_proto::v1;
@@ -15,10 +14,9 @@ use super::to_wire;
 use crate::features::blobs::engine::file::{BlobFile, Part};
 use crate::features::blobs::engine::transfers::Transfer;
 use crate::features::messages::{message_id, trace};
-use crate::log::read::filtering::PacedFilter as _;
+use crate::log::read::filtering::{PacedFilter as _, Selector};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
-use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
 use crate::routing::router::Routing;
 use crate::session::consuming::check_not_stopped;
@@ -117,7 +115,8 @@ impl Session {
             Err(error) if error.reason() == Reason::MessageNotFound => return Err(missing),
             found => found?,
         };
-        let is_delivered = matches(subscription, &partition, id, &record).await?
+        let selector = Selector::of(subscription, &self.cluster.map.current())?;
+        let is_delivered = selector.verdict(&partition, id.offset, &record).await.may_match()
             && (id.offset >= subscription.start_of(id.partition) || self.was_seeked_to(subscription, id).await?);
         if is_delivered { Ok(record) } else { Err(missing) }
     }
@@ -132,18 +131,6 @@ impl Session {
         let mut found = traced.subscriptions.iter().filter(|it| it.subscription == subscription.name.as_str());
         Ok(found.any(|it| it.state != trace::BEFORE_START))
     }
-}
-
-async fn matches(
-    subscription: &SubscriptionInfo,
-    partition: &Partition,
-    id: MessageId,
-    record: &Record,
-) -> Result<bool, ApiError> {
-    Ok(match Filter::optional(&subscription.filter)? {
-        Some(filter) => filter.finds(partition, id.offset, record).await,
-        None => true,
-    })
 }
 
 impl Download {

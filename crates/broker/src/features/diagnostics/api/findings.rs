@@ -307,6 +307,7 @@ fn subscription_facts(map: &ClusterMap, subscription: &SubscriptionInfo, reports
         accuracy: wire::decode_accuracy(sum.accuracy()),
         forecast: sum.forecast(),
         reached_limit: sum.reached_limit.and_then(|it| Some((DeliveryLimit::parse(&it.name)?, it.value))),
+        filter_failed_message: Some(sum.filter_failed_message_id).filter(|id| !id.is_empty()),
         is_throttled: reports.is_throttled(subscription),
         recently_lost: sum.recently_lost_messages,
         name: sum.name,

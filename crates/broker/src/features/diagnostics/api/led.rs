@@ -130,6 +130,7 @@ fn summary(status: &v1::SubscriptionPartitionStatus) -> v1::SubscriptionSummary 
         active: status.in_flight_messages > 0,
         accuracy: status.accuracy,
         reached_limit: status.reached_limit.clone(),
+        filter_failed_message_id: status.filter_failed_message_id.clone(),
         recently_lost_messages: status.recently_lost_messages,
         caught_up_in: status.caught_up_in,
         loses_messages_in: status.loses_messages_in,

@@ -194,6 +194,9 @@ fn add(sum: &mut v1::SubscriptionSummary, partition: &v1::SubscriptionSummary) {
     sum.unavailable_partitions += partition.unavailable_partitions;
     sum.recently_lost_messages += partition.recently_lost_messages;
     sum.reached_limit = sum.reached_limit.take().or_else(|| partition.reached_limit.clone());
+    if sum.filter_failed_message_id.is_empty() {
+        sum.filter_failed_message_id.clone_from(&partition.filter_failed_message_id);
+    }
     sum.set_accuracy(encode_accuracy(decode_accuracy(sum.accuracy()).with(decode_accuracy(partition.accuracy()))));
     sum.set_forecast(sum.forecast().with(partition.forecast()));
 }

@@ -182,7 +182,7 @@ impl Session {
                     }
                     tokio::task::consume_budget().await;
                     let publish_ms = record.timestamp_ms;
-                    let matches = wanted.includes(partition, offset, &record).await;
+                    let matches = wanted.includes(partition, offset, &record).await?;
                     let bytes = matches.then(|| encoded_bytes(&wanted.listed(partition, offset, record).message));
                     entries.push(Entry { offset: offset.get(), publish_ms, bytes });
                 }

@@ -1,4 +1,5 @@
-//! Settles the messages that a subscription's filter excludes: counts them, or makes them dead letters.
+//! Settles the messages that a subscription's filter excludes: counts them, or makes them dead letters. Without a
+//! dead-letter policy, a message for which the filter fails stays unsettled, and *blocks* the later ones of its lane.
 
 use std::ops::Range;
 
@@ -11,8 +12,6 @@ use crate::partition::subscription::{DeadLetter, Exclusions, limited_error};
 pub enum Exclusion {
     /// The filter doesn't match.
     Filtered,
-    /// The filter fails with this error.
-    Failed(String),
     /// The filter fails with this error, and the message becomes a dead letter.
     DeadLetter(String),
 }
@@ -34,27 +33,75 @@ impl Dispatcher {
         }
         for (place, exclusion) in excluded {
             let position = Position { lane, place };
-            // A new leader rereads messages that are already settled, or that an earlier filter matched and that were
-            // delivered. Those must not be excluded now.
-            let is_known = self.is_settled(position) || self.is_skipped(place) || self.is_tracked(position);
-            if !(begun..read.end).contains(&place) || is_known {
-                continue;
+            if (begun..read.end).contains(&place) && !self.is_decided(position) {
+                self.exclude(position, exclusion, now_ms);
             }
-            self.exclude(position, exclusion, now_ms);
         }
-        self.pending.urgent |= self.exclusions.is_half_full();
         self.offer(lane, read, candidates);
     }
 
-    /// The redriven messages that haven't been delivered since their redrive.
-    pub fn redriven(&self) -> impl Iterator<Item = Position> {
-        self.retries.iter().filter(|(_, retry)| retry.attempts == 0).map(|(position, _)| *position)
+    /// Whether the filter no longer matters for a message. A new leader rereads messages that are already settled, or
+    /// that an earlier filter matched and that were delivered.
+    fn is_decided(&self, position: Position) -> bool {
+        self.is_settled(position) || self.is_skipped(position.place) || self.is_tracked(position)
     }
 
-    /// Ends a redriven message that a route's condition excludes, unless the message has been delivered since.
-    pub fn exclude_redriven(&mut self, position: Position, exclusion: Exclusion, now_ms: u64) {
+    /// Takes the next unread message of a lane, for which the filter fails. It blocks, unless it is decided already.
+    pub fn offer_failed(&mut self, position: Position, expire_at_ms: Option<u64>) {
+        if self.is_decided(position) {
+            self.offer(position.lane, position.place..position.place.next(), &[]);
+        } else {
+            self.block_at(position, expire_at_ms);
+        }
+    }
+
+    /// Records that a message blocks, so that its filter isn't evaluated again and again.
+    pub fn block_at(&mut self, position: Position, expire_at_ms: Option<u64>) {
+        self.blocking.insert(position, expire_at_ms);
+    }
+
+    /// Whether any message blocks.
+    pub fn is_blocked(&self) -> bool {
+        !self.blocking.is_empty()
+    }
+
+    /// Whether a message blocks.
+    pub fn is_blocking(&self, position: Position) -> bool {
+        self.blocking.contains_key(&position)
+    }
+
+    /// Lets the blocking messages be read again, because the filter has changed.
+    pub fn unblock(&mut self) {
+        self.blocking.clear();
+    }
+
+    /// Lets those blocking messages be read again that are cancelled, removed or expired, or can become dead letters
+    /// now. Returns the wall-clock time at which the first of the others expires.
+    pub fn review_blocking(&mut self, time_of_day_ms: u64, is_removed: impl Fn(Offset) -> bool) -> Option<u64> {
+        let mut blocking = std::mem::take(&mut self.blocking);
+        blocking.retain(|position, expire_at_ms| {
+            let has_expired = expire_at_ms.is_some_and(|at_ms| at_ms <= time_of_day_ms);
+            let is_gone = has_expired || self.is_settled(*position) || self.is_skipped(position.place);
+            !is_gone && !is_removed(position.offset()) && self.dead_letter_capacity().is_none()
+        });
+        self.blocking = blocking;
+        self.blocking.values().flatten().copied().min()
+    }
+
+    /// Whether a message waits for another attempt, or has it now.
+    pub fn is_retried(&self, position: Position) -> bool {
+        self.retries.contains_key(&position)
+    }
+
+    /// The messages that wait for another attempt, because one has failed or they were redriven.
+    pub fn retried(&self) -> impl Iterator<Item = Position> {
+        self.retries.keys().copied()
+    }
+
+    /// Ends a message of [`Dispatcher::retried`] that a route's condition excludes, unless it is in flight.
+    pub fn exclude_retried(&mut self, position: Position, exclusion: Exclusion, now_ms: u64) {
         let is_waiting = self.leases.at(position).is_none() && !self.is_settled(position);
-        let Some(retry) = self.retries.get(&position).filter(|retry| is_waiting && retry.attempts == 0) else { return };
+        let Some(retry) = self.retries.get(&position).filter(|_| is_waiting) else { return };
         self.settle_deleted(position, retry.key);
         self.exclude(position, exclusion, now_ms);
     }
@@ -63,7 +110,6 @@ impl Dispatcher {
         let offset = position.offset();
         match exclusion {
             Exclusion::Filtered => self.exclusions.add_filtered(1),
-            Exclusion::Failed(error) => self.exclusions.add_failed(offset, limited_error(error)),
             Exclusion::DeadLetter(error) => {
                 let error = limited_error(error);
                 let letter = DeadLetter { offset, attempts: 0, first_delivered_ms: now_ms, returned_ms: now_ms, error };

@@ -58,7 +58,8 @@ impl Dispatcher {
             let mut with_retries = self.retries.range(from..=Position { place: LanePosition::LAST, ..from });
             let is_between = with_retries.next().is_some()
                 || self.settled.get(lane).is_some_and(|settled| settled.reaches_beyond(place));
-            (place < *end && (!full || is_between)).then_some(NextRead::Lane { from, upto: *end })
+            (place < *end && (!full || is_between) && !self.is_blocking(from))
+                .then_some(NextRead::Lane { from, upto: *end })
         });
         unread.next()
     }
