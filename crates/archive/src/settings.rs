@@ -9,6 +9,7 @@ use prost::Message;
 use quorate_model::limits::META_COMMAND_BYTES_MAX;
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner, ResourceChange};
 use quorate_model::meta::import::{ImportChange, ImportCommand};
+use quorate_model::meta::kept_time::KEPT_TIME_LEVEL;
 use quorate_model::{
     ClusterMap, NewSubscription, NewTopic, RouteCommand, SubscriptionChange, SubscriptionInfo, TopicId, TopicName,
     TopicSettingsChange, TopicState,
@@ -76,8 +77,8 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
     let name = original.name.clone();
     let partitions = original.topic.partition_count();
     let request_id = String::new();
-    let TopicState { id, retention, max_message_bytes, ref labels, replication_factor, created_ms: time_ms, .. } =
-        *original.topic;
+    let TopicState { id, max_message_bytes, ref labels, replication_factor, created_ms: time_ms, .. } = *original.topic;
+    let wanted = settings_of_copy(original, target);
 
     let Some(copy) = original.copy_in(target)? else {
         let replication_factor = Some(self::replication_factor(replication_factor, target));
@@ -89,7 +90,7 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
             name,
             partitions,
             replication_factor,
-            retention,
+            retention: wanted.retention,
             max_message_bytes,
             labels,
         };
@@ -100,10 +101,28 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
         return Ok(Vec::new());
     }
 
-    let wanted = original.map.topic_settings(&original.topic);
     let change = target.topic_settings(copy).change_to(wanted);
     let next = TopicSettingsChange { replication_factor: None, ..change }.next_import(&copy.name);
     Ok(Vec::from_iter(next.map(|change| ImportCommand::Change(copy.id, change))))
+}
+
+/// The settings of a topic's copy. They differ from the original's where the same ones would remove messages sooner.
+pub(crate) fn settings_of_copy(original: &Original, target: &ClusterMap) -> quorate_model::TopicSettings {
+    let mut settings = original.map.topic_settings(&original.topic);
+    let has_subscription = original.map.consumers_of(original.topic.id).next().is_some();
+    match (original.map.level >= KEPT_TIME_LEVEL, target.level >= KEPT_TIME_LEVEL) {
+        (false, true) => settings.convert_to_kept_time(has_subscription),
+        // An older leader would remove all acknowledged messages when a disk runs short.
+        (true, false) if settings.cleanup.has_default_kept_time() => settings.cleanup.acknowledged_ms = None,
+        _ => {}
+    }
+
+    // A renamed copy, or one up to an earlier time, may lack the subscriptions that hold the original's backlog.
+    let is_held = !original.map.subscriptions_of(original.topic.id).is_empty();
+    if is_held && original.subscriptions().next().is_none() && target.level >= KEPT_TIME_LEVEL {
+        settings.keep_without_subscription();
+    }
+    settings
 }
 
 /// The replication factor of a new copy.

@@ -6,6 +6,7 @@ pub mod error;
 pub(crate) mod failure;
 pub(crate) mod forecasts;
 pub(crate) mod gate;
+pub(crate) mod kept_times;
 pub(crate) mod last_backup;
 pub mod limits;
 pub mod memory;

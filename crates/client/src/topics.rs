@@ -67,7 +67,8 @@ pub struct TopicSpec {
     pub partitions: Option<u32>,
     /// Replicas per partition, 1 to the number of nodes. Default 3 with at least 3 nodes, otherwise 1.
     pub replication_factor: Option<u32>,
-    /// The limits beyond which the oldest messages are deleted. Default: the cluster's, usually 7 days.
+    /// The limits beyond which the oldest messages are deleted, even unfinished ones. Default: the cluster's. Usually a
+    /// message then stays for 7 days, and after that while a subscription has yet to finish it.
     pub retention: Option<Retention>,
     /// Maximum size of a message. Default 1 MiB, at most 16 MiB.
     pub max_message_bytes: Option<u64>,
@@ -89,7 +90,8 @@ pub struct Retention {
 /// Changes to a topic; absent fields stay as they are.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TopicUpdate {
-    /// Replaces all retention limits.
+    /// Replaces all retention limits. It also ends the default of removing finished messages after 7 days, unless the
+    /// update names [that time](Topics::with_acknowledged_retention).
     pub retention: Option<Retention>,
     /// The new maximum size of a message, at most 16 MiB.
     pub max_message_bytes: Option<u64>,

@@ -50,7 +50,7 @@ pub use self::subscriptions::{numbered, share_groups};
 pub use self::topics::topic::{NewTopic, Retention, TopicChange, TopicState};
 pub use self::topics::topic_settings::{TopicSettings, TopicSettingsChange};
 pub use self::topics::{
-    assigned, cleanup, deduplication, kafka_export, kafka_settings, requested_size, topic_options, unhandled,
+    assigned, cleanup, deduplication, kafka_export, kafka_settings, kept_time, requested_size, topic_options, unhandled,
 };
 pub use access::{AccessChange, AccessCommand};
 pub use access_rejected::AccessRejected;

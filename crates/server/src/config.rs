@@ -54,6 +54,8 @@ pub struct Config {
     pub push_transport: Option<PushTransport>,
     /// The retention of a new topic that sets none.
     pub retention: quorate_model::Retention,
+    /// Whether `retention.age_ms` was set. Only then is it a limit, instead of a kept time.
+    pub is_retention_age_set: bool,
     /// `retention.expire_without_subscriber`.
     pub expire_without_subscriber: bool,
     /// The database.
@@ -185,6 +187,7 @@ impl Config {
             tier: None,
             push: self.push.clone(),
             retention: self.retention,
+            is_retention_age_set: self.is_retention_age_set,
             expire_without_subscriber: self.expire_without_subscriber,
             kafka: self.kafka.limits,
             detection: self.detection,

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use quorate_consensus::Repeats;
 use quorate_model::batch::kafka::partition_for_record;
+use quorate_model::meta::kept_time::KEPT_MS_DEFAULT;
 use quorate_model::period::duration_text;
 use quorate_model::{
     ClusterMap, DeliveryOptions, Partitioner, Reason, Record, RecordBatch, TopicId, TopicName, TopicState,
@@ -24,6 +25,7 @@ use self::table::{Effect, Rule};
 use crate::features::schemas::engine::{enforced_binding, violation};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
+use crate::platform::kept_times::KeptTimes as _;
 use crate::platform::limits::PEER_CALL_TIMEOUT;
 use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
@@ -75,17 +77,24 @@ impl<'a> TopicRules<'a> {
         if latest_ms == 0 || self.effect(Rule::Delay) == Effect::None {
             return;
         }
-        self.read_delay_limit(cluster);
+        self.read_delay_limit(cluster, latest_ms);
         if self.check_delay(latest_ms).is_err() {
             // The retention may just have been lengthened at another node.
             self.map = Box::pin(cluster.fresh_map(Deadline::after(PEER_CALL_TIMEOUT))).await;
-            self.read_delay_limit(cluster);
+            self.read_delay_limit(cluster, latest_ms);
         }
     }
 
-    fn read_delay_limit(&mut self, cluster: &Cluster) {
-        let age_ms = self.map.topic_by_id(self.topic).and_then(|topic| topic.retention.age_ms);
-        self.delay_limit = age_ms.map(|age_ms| DelayLimit { now_ms: cluster.env.wall_clock_ms(), age_ms });
+    /// The limit is the topic's limit on age. Without one, it is the kept time, but at least the default, because one
+    /// long delay would keep all later messages.
+    fn read_delay_limit(&mut self, cluster: &Cluster, latest_ms: u64) {
+        let now_ms = cluster.env.wall_clock_ms();
+        let mut age_ms = self.map.topic_by_id(self.topic).and_then(|topic| topic.retention.age_ms);
+        // Finding the kept time visits every subscription, which a shorter delay needn't pay for.
+        if age_ms.is_none() && latest_ms.saturating_sub(now_ms) > KEPT_MS_DEFAULT {
+            age_ms = self.map.lifetime_ms(self.topic).map(|kept_ms| kept_ms.max(KEPT_MS_DEFAULT));
+        }
+        self.delay_limit = age_ms.map(|age_ms| DelayLimit { now_ms, age_ms });
     }
 
     /// Does those checks of single messages that may have to wait: it finds the limit for delays, and replaces each
@@ -273,8 +282,8 @@ impl<'a> TopicRules<'a> {
         let [delay, age] =
             [delay_ms.div_ceil(1_000).saturating_mul(1_000), age_ms].map(Duration::from_millis).map(duration_text);
         let text = format!(
-            "deliver_at: a delay of {delay} is longer than the topic's retention of {age}, so the message would never \
-             be delivered; lengthen the retention, or shorten the delay"
+            "deliver_at: a delay of {delay} is longer than the topic's retention of {age}; lengthen the retention, \
+             or shorten the delay"
         );
         let error = ApiError::new(Reason::InvalidArgument, text).with("field", &"deliver_at").with("value", &delay);
         Err(error.with("limit", &age).with("latest_ms", &(now_ms + age_ms)))

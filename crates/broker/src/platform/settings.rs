@@ -33,6 +33,8 @@ pub struct Settings {
     pub push: std::sync::Arc<push_policy::PushPolicy>,
     /// Section `retention`: the limits of a new topic that sets none.
     pub retention: quorate_model::Retention,
+    /// Whether `retention.age_ms` was set. Only then is it a limit, instead of a kept time.
+    pub is_retention_age_set: bool,
     /// `retention.expire_without_subscriber`.
     pub expire_without_subscriber: bool,
     /// The limits in section `kafka`.

@@ -43,6 +43,8 @@ pub struct Broker {
     pub(crate) push: PushEngine,
     /// The retention of a new topic that sets none.
     pub(crate) default_retention: quorate_model::Retention,
+    /// Whether the age in `default_retention` was configured. Only then is it a limit, instead of a kept time.
+    pub(crate) is_retention_age_set: bool,
     /// The cache of [`Session::metadata`](crate::Session::metadata): the last cluster map that was asked for, and its
     /// copy without secrets.
     pub(crate) map_without_secrets: parking_lot::Mutex<(std::sync::Weak<ClusterMap>, Arc<ClusterMap>)>,
@@ -77,6 +79,7 @@ impl Broker {
             repliers: Arc::default(),
             push: PushEngine { policy: Arc::clone(&settings.push), shutdown: Default::default() },
             default_retention: settings.retention,
+            is_retention_age_set: settings.is_retention_age_set,
             map_without_secrets: Default::default(),
             topologies: Topologies::new(Arc::clone(cluster)),
             stop_turn: StopTurn::default(),

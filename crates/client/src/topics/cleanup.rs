@@ -58,8 +58,7 @@ pub struct CleanupStatus {
     /// The status of the partition's messages in object storage. It is present if the topic has a local retention, or
     /// the partition still has messages there.
     pub tier: Option<super::TierStatus>,
-    /// The status of the messages that no consumer has handled. It is present once the partition has such a message, or
-    /// has removed one.
+    /// The status of the messages that no consumer has handled. It is present while a queue has such a job.
     pub unhandled: Option<UnhandledStatus>,
     /// When the message at the settled offset is due, if that is in the future.
     pub oldest_due_time: Option<SystemTime>,
@@ -71,35 +70,29 @@ pub struct CleanupStatus {
     pub held_bytes: u64,
 }
 
-/// What a queue does with a job that nobody has handled, and that no subscription takes. Its removal is always counted.
+/// What a queue does with a job that nobody has handled, and that no subscription takes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Unhandled {
-    /// The job is reported, and removed after a day, or after a retention of acknowledged messages below an hour.
-    #[default]
+    /// Another name for the default.
     Report,
     /// The job is reported, stays, and counts towards the queue's limits.
+    #[default]
     Keep,
-    /// The job is removed like an acknowledged one. In a dead-letter topic, this ends the reports.
+    /// The job is removed like an acknowledged one.
     Drop,
 }
 
-/// The jobs of a queue that no subscription takes, or the unhandled dead letters that retention removes within a day.
+/// The jobs of a queue that no subscription takes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnhandledStatus {
-    /// The number of unhandled messages.
+    /// The number of unhandled jobs.
     pub messages: u64,
-    /// The offset of the oldest unhandled message.
+    /// The offset of the oldest unhandled job.
     pub first_offset: Option<u64>,
-    /// The time from which a queue may remove the oldest unhandled message.
-    pub removal_time: Option<SystemTime>,
-    /// The number of unhandled messages that the partition has ever removed.
-    pub removed_messages: u64,
-    /// Whether [`Cluster::diagnose`](crate::Cluster::diagnose) has a notice about the unhandled messages.
+    /// Whether [`Cluster::diagnose`](crate::Cluster::diagnose) has a notice about the unhandled jobs.
     pub reported: bool,
-    /// How many of the messages a deleted subscription has left unfinished. Only a seek delivers these again.
-    pub abandoned_messages: u64,
 }
 
 impl Unhandled {
@@ -123,7 +116,7 @@ impl Unhandled {
 impl Topics {
     /// Makes the following creations and updates choose whether the topic is a queue. A queue never removes a message
     /// that a subscription needs. It has no limit on age, and at its limit on bytes or messages it refuses publishers
-    /// with `QUEUE_FULL`.
+    /// with `QUEUE_FULL`. An update can change this only while the topic is empty.
     ///
     /// ```no_run
     /// # use quorate_client::{Client, ClientError, TopicSpec};
@@ -138,8 +131,8 @@ impl Topics {
     }
 
     /// Makes the following creations and updates set the age at which a message that no subscription needs is removed.
-    /// In a topic that is no queue, the message also stays while a subscription needs an earlier one. `None` is the
-    /// default: 1 hour in a queue, and otherwise never.
+    /// In a topic that is no queue, the message also stays while a subscription needs an earlier one. `None` means
+    /// 1 hour in a queue. Otherwise it means never, except in a new topic with the default retention, which gets 7 days.
     #[must_use]
     pub fn with_acknowledged_retention(mut self, age: Option<Duration>) -> Self {
         self.options.acknowledged_retention = Some(age);
@@ -166,7 +159,9 @@ impl Topics {
     #[must_use]
     pub fn kind_warnings(&self, existing: &Topic) -> Vec<String> {
         let queue = match self.options.queue {
-            Some(true) if !existing.queue => Some("isn't a queue, so retention can delete unfinished jobs"),
+            Some(true) if !existing.queue => {
+                Some("isn't a queue, so it doesn't keep the jobs that no subscription takes")
+            }
             Some(false) if existing.queue => Some("is a queue"),
             _ => None,
         };
@@ -240,10 +235,7 @@ impl From<pb::CleanupStatus> for CleanupStatus {
             unhandled: status.unhandled.map(|it| UnhandledStatus {
                 messages: it.messages,
                 first_offset: it.first_offset,
-                removal_time: time(it.removal_time),
-                removed_messages: it.removed_messages,
                 reported: it.reported,
-                abandoned_messages: it.abandoned_messages,
             }),
             oldest_due_time: time(status.oldest_due_time),
             oldest_attempts: status.oldest_attempts,

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::NodeId;
 use crate::limits::{ADDRESS_BYTES_MAX, NODES_MAX, ZONE_BYTES_MAX};
+use crate::meta::kept_time::KEPT_TIME_LEVEL;
 use crate::meta::{
     AccessRejected, ClusterMap, ClusterRejected, MetaMachine, MetaRejected, MetaReply, NodeCommand, NodeInfo,
 };
@@ -160,6 +161,9 @@ impl MetaMachine {
     fn raise_level(&mut self) {
         let known_by_all = self.nodes.known.values().map(|info| info.level).min().unwrap_or_default();
         let before = self.nodes.level;
+        if before < KEPT_TIME_LEVEL && known_by_all >= KEPT_TIME_LEVEL {
+            self.convert_to_kept_times();
+        }
         self.nodes.level = before.max(known_by_all);
         self.keep_exporting_push_secrets(before);
         self.name_leader_zone();

@@ -5,6 +5,7 @@ pub mod cleanup;
 pub mod deduplication;
 pub mod kafka_export;
 pub mod kafka_settings;
+pub mod kept_time;
 mod leader_epochs;
 pub mod requested_size;
 pub(super) mod topic;
@@ -43,7 +44,7 @@ impl MetaMachine {
     }
 
     pub(super) fn create_topic(&mut self, new: NewTopic, is_keyed: bool) -> Result<MetaReply, MetaRejected> {
-        self.create_topic_as(new, None, is_keyed, TopicOptions::default())
+        self.create_topic_with(new, is_keyed, TopicOptions::default())
     }
 
     /// Makes sure that no later topic is given the id of an imported one.
@@ -132,10 +133,13 @@ impl MetaMachine {
         self.check_update(topic, &change, window_ms, kafka.as_ref())?;
 
         let mut changed = TopicState::clone(topic);
-        let cleanup_change = cleanup_change.unwrap_or_default();
+        let mut cleanup_change = cleanup_change.unwrap_or_default();
         let age_ms = changed.retention.age_ms.filter(|_| cleanup_change.is_queue != Some(true));
         changed.retention = change.retention.unwrap_or(Retention { age_ms, ..changed.retention });
         let new_kafka = kafka.as_ref().unwrap_or(self.kafka_settings(topic.id));
+        if self.ends_default_kept_time(topic.id, &change, cleanup_change, new_kafka) {
+            cleanup_change.acknowledged_ms = Some(None);
+        }
         let cleanup = self.parts.cleanup(topic.id).changed(cleanup_change, new_kafka);
         cleanup.check(cleanup_change, new_kafka, changed.retention)?;
         if let Some(factor) = change.replication_factor {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_broker::convert::wire_duration;
-use quorate_broker::{ApiError, Deadline};
+use quorate_broker::{ApiError, Deadline, KeptTimes as _};
 use quorate_model::access::Permission;
 use quorate_model::meta::catalog::{Kind, ResourceChange};
 use quorate_model::{ClusterMap, Retention, TopicChange, TopicState};
@@ -38,9 +38,13 @@ impl PubSub {
             ..v1::Topic::default()
         };
         let mut new = self.session.prepare_topic(own).await?;
-        new.retention = lengthened(new.retention, settings.retention_ms).unwrap_or(new.retention);
-        let command = settings.write(&map, &name.local, Some(ResourceChange::CreateTopic(new)));
+        // A kept time follows the duration by itself, but a limit must be lengthened.
+        if self.session.default_kept_ms().is_none() {
+            new.retention = lengthened(new.retention, settings.retention_ms).unwrap_or(new.retention);
+        }
+        let command = settings.write(&map, &name.local, Some(ResourceChange::CreateTopic(new.clone())));
         let map = commit(&self.session, command, deadline).await?;
+        self.session.restore_configured_limit(&new).await?;
 
         shown(&map, &name.project, &name.local)
     }
@@ -128,8 +132,8 @@ pub(super) fn find<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Arc<TopicS
     map.topic(name).filter(|topic| !map.catalog.is_retired(topic.id)).ok_or_else(|| ApiError::topic_not_found(name))
 }
 
-/// The change that makes a topic keep messages for at least `ms`. It never shortens retention: other readers may rely
-/// on it.
+/// The change that raises a topic's limit on age to at least `ms`. It never lowers the limit: other readers may rely on
+/// it.
 pub(super) fn retaining(topic: &TopicState, ms: u64) -> TopicChange {
     TopicChange {
         request_id: String::new(),
@@ -169,7 +173,8 @@ pub(super) fn settings_of(map: &ClusterMap, topic: &TopicState) -> Result<TopicS
 
 /// The retention that was set on a topic, by whichever API created it.
 pub(super) fn retention_of(map: &ClusterMap, topic: &TopicState) -> Result<Option<prost_types::Duration>> {
-    let ms = Some(settings_of(map, topic)?.retention_ms).filter(|ms| *ms < u64::MAX).or(topic.retention.age_ms);
+    let native_ms = || topic.retention.age_ms.or_else(|| map.lifetime_ms(topic.id));
+    let ms = Some(settings_of(map, topic)?.retention_ms).filter(|ms| *ms < u64::MAX).or_else(native_ms);
     Ok(ms.filter(|ms| *ms > 0).and_then(wire_duration))
 }
 

@@ -76,6 +76,7 @@ impl Reading {
             push,
             push_transport: None,
             retention,
+            is_retention_age_set: self.layers.get("retention.age_ms").is_some_and(|it| it.origin != Origin::Default),
             expire_without_subscriber,
             blobs,
             tier,

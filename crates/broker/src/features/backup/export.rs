@@ -14,6 +14,7 @@ use bytes::Bytes;
 use quorate_consensus::RaftGroup;
 use quorate_model::limits::POSITIONS_BYTES_MAX;
 use quorate_model::meta::cleanup::Cleanup;
+use quorate_model::meta::kept_time::KEPT_MS_DEFAULT;
 use quorate_model::partition::subscription::{Lane, LanePosition};
 use quorate_model::{ClusterMap, Executed, Offset, PartitionMachine, Reason, RecordBatch, TopicId};
 use quorate_proto::internal::FetchExportRequest;
@@ -120,6 +121,12 @@ fn compaction_ends(machine: &PartitionMachine) -> (u64, u64) {
     [running, verified].map(|rewrite| rewrite.map_or(rewrites.compacted_offset(), |it| it.end).get()).into()
 }
 
+/// Whether a topic frees acknowledged messages sooner than a default topic does. A copy of such a topic takes another
+/// cut after every rewrite, and never replaces its log, so it misses the deletions that an erasure has freed.
+fn frees_soon(cleanup: Cleanup) -> bool {
+    cleanup.is_queue || cleanup.acknowledged_ms.is_some_and(|kept_ms| kept_ms < KEPT_MS_DEFAULT)
+}
+
 /// An offset before which all subscriptions have settled every message. `None`: they have settled all.
 fn first_unsettled(machine: &PartitionMachine, map: &ClusterMap) -> Option<Offset> {
     let id = machine.partition();
@@ -180,14 +187,19 @@ impl Exporter {
         page.time_ms = session.cluster.env.wall_clock_ms();
 
         if request.positions {
-            let needed = status.needed_offset(&self.group);
+            let unsettled = self.group.look(|it| first_unsettled(it, &map)).flatten();
+            let mut needed = status.needed_offset(&self.group);
+            if !frees_soon(cleanup) {
+                // The task of such a topic rarely looks at the positions, so its offset may be far behind them.
+                needed = needed.max(unsettled.unwrap_or(Offset::new(page.end_offset)));
+            }
             self.hold(session, request, cleanup, needed, POSITIONS_HOLD);
-            page.unsettled_offset = self.group.look(|it| first_unsettled(it, &map)).flatten().map(Offset::get);
+            page.unsettled_offset = unsettled.map(Offset::get);
             page.positions = self.positions(session, deadline).await?;
             (page.compacting_offset, page.verified_offset) = self.group.look(compaction_ends).unwrap_or_default();
             let destinations = self.group.look(|it| it.transaction_destinations().map(TopicId::get).collect());
             page.transaction_topic_ids = destinations.unwrap_or_default();
-            page.needed_offset = cleanup.acknowledged_ms.map(|_| needed.min(status.needed_offset(&self.group)).get());
+            page.needed_offset = frees_soon(cleanup).then(|| needed.min(status.needed_offset(&self.group)).get());
         }
         if let Some(from) = request.from_offset {
             self.add_batches(&mut page, session, request, cleanup, from).await?;

@@ -20,6 +20,7 @@ use super::engine::history::{Baseline, Measurement, Numbers, Resource, SAMPLE_MS
 use crate::features::kafka::engine::coordinator::consumer_groups;
 use crate::platform::background::{Background, Next};
 use crate::platform::forecasts::Pair;
+use crate::platform::kept_times::KeptTimes as _;
 use crate::routing::cluster::Cluster;
 use crate::routing::losses;
 use crate::routing::status::offsets;
@@ -126,11 +127,21 @@ pub(crate) fn start_for_groups(tasks: &Background, broker: &Arc<Broker>) {
     });
 }
 
+/// The time by which the removal of a segment may follow the end of its kept time.
+const REMOVAL_LAG_MS: u64 = 600_000;
+
 fn sample_disk(Broker { cluster, storage, .. }: &Broker, time_ms: u64) {
     let Some(space) = cluster.env.disk_space(&cluster.config.data_dir) else { return };
+    let map = cluster.map.current();
     let replicas = cluster.router.groups().list().into_iter().filter_map(|group| {
-        let retention = cluster.retention_of(group.id())?;
+        let mut retention = cluster.retention_of(group.id())?;
+        let lifetime_ms = map.lifetime_ms(map.partition(group.id())?.0.topic);
         group.look(|it| {
+            // The kept time bounds a log only while no backlog holds segments beyond it.
+            let overdue_ms = lifetime_ms.map(|ms| time_ms.saturating_sub(ms.saturating_add(REMOVAL_LAG_MS)));
+            if overdue_ms.is_some_and(|ms| it.retained().last_end_before(it.next_offset(), ms).is_none()) {
+                retention.age_ms = lifetime_ms;
+            }
             let bytes = it.bytes();
             let appended_bytes = it.retained().appended_bytes;
             let messages = it.next_offset().checked_since(it.log_start()).unwrap_or_default();

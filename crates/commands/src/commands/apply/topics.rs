@@ -7,7 +7,9 @@ use quorate_client::{Partitioner, SchemaEncoding, SchemaType, Topic, TopicId, To
 use serde::Deserialize;
 
 use super::plan::{Operation, Step, changed, unchangeable};
-use super::values::{AcknowledgedLimit, AgeLimit, CountLimit, MessageSize, Period, SizeLimit, UnhandledAction};
+use super::values::{
+    AcknowledgedLimit, AgeLimit, CountLimit, LocalSizeLimit, MessageSize, Period, SizeLimit, UnhandledAction,
+};
 use crate::commands::schema::{Encoding, TopicSchemaRow};
 use crate::commands::topic;
 use crate::commands::topic::settings::texts;
@@ -24,7 +26,7 @@ pub(super) struct DeclaredTopic {
     retention_bytes: Option<SizeLimit>,
     retention_messages: Option<CountLimit>,
     local_retention: Option<AcknowledgedLimit>,
-    local_retention_bytes: Option<SizeLimit>,
+    local_retention_bytes: Option<LocalSizeLimit>,
     max_message_bytes: Option<MessageSize>,
     deduplication_window: Option<Period>,
     labels: Option<BTreeMap<String, String>>,
@@ -66,7 +68,10 @@ impl DeclaredTopic {
         options.deduplication_window = changed(&mut new.deduplication_window, options.deduplication_window);
         options.local_retention = changed(&mut new.local_retention, options.local_retention);
         options.queue = changed(&mut new.queue, options.queue);
-        options.acknowledged_retention = changed(&mut new.acknowledged_retention, options.acknowledged_retention);
+        // New limits, or a change of `queue`, could remove a kept time that the update doesn't name.
+        let is_named = update.retention.is_some() || options.queue.is_some();
+        options.acknowledged_retention = changed(&mut new.acknowledged_retention, options.acknowledged_retention)
+            .or(options.acknowledged_retention.filter(|_| is_named));
         options.unhandled = changed(new.unhandled.get_or_insert_default(), options.unhandled);
         options.compaction = changed(&mut new.compaction, options.compaction)
             .or(options.compaction.filter(|_| update.retention.is_some()));

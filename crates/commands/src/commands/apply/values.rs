@@ -11,7 +11,7 @@ use serde::de::{Deserialize, Deserializer, Error, Visitor};
 use crate::commands::route::{By, destination};
 use crate::commands::schedule::settings as schedule;
 use crate::commands::subscription::{controls, retry};
-use crate::commands::topic::settings::acknowledged_limit;
+use crate::commands::topic::settings::{acknowledged_limit, local_size_limit};
 pub(super) use crate::values::pairs;
 use crate::values::{self, Limit};
 
@@ -54,6 +54,7 @@ parsed! {
     AcknowledgedLimit(Limit<Duration>) = acknowledged_limit;
     UnhandledAction(quorate_client::Unhandled) = crate::commands::topic::settings::unhandled;
     SizeLimit(Limit<u64>) = values::size_limit;
+    LocalSizeLimit(Limit<u64>) = local_size_limit;
     CountLimit(Limit<u64>) = values::count_limit;
     MessageSize(u64) = values::size_up_to::<u64>(16 << 20);
     Period(Duration) = parse_duration;

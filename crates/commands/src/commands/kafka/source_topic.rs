@@ -154,16 +154,19 @@ impl SourceTopic {
     fn pairs(&self, copy: &Topic, with_deferred: bool) -> Vec<(&str, [String; 2])> {
         let age = |age: Option<Duration>| age.map_or_else(|| "forever".to_owned(), duration_text);
         let limit = |limit: Option<u64>| limit.map_or_else(|| "no limit".to_owned(), |it| it.to_string());
+        // An upgrade turns a copy's limit of seven days into a kept time, which removes nothing sooner.
+        let is_converted = copy.retention.age.is_none() && copy.acknowledged_retention == self.retention.age;
+        let copy_age = if is_converted { self.retention.age } else { copy.retention.age };
         let policy = match copy.compaction {
             Some(compaction) if compaction.started => "compact",
             Some(_) => "compact, not started",
-            None if copy.acknowledged_retention.is_some() => "delete when acknowledged",
+            None if copy.acknowledged_retention.is_some() && !is_converted => "delete when acknowledged",
             None => "delete",
         };
         let retentions = [self.retention, copy.retention];
         let mut pairs = vec![
             ("partitions", [self.partitions, copy.partitions].map(|it| it.to_string())),
-            (RETENTION_MS, retentions.map(|it| age(it.age))),
+            (RETENTION_MS, [self.retention.age, copy_age].map(age)),
             (RETENTION_BYTES, retentions.map(|it| limit(it.bytes))),
             ("retention_messages", retentions.map(|it| limit(it.messages))),
             (CLEANUP_POLICY, [if self.is_compacted { "compact" } else { "delete" }, policy].map(str::to_owned)),

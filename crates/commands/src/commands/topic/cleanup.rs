@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::{CleanupStatus, Topic, Topics, Unhandled, UnhandledStatus};
+use quorate_client::{CleanupStatus, Topic, Topics, Unhandled};
 use quorate_model::period::{duration_text, rfc3339_seconds};
 use serde::Serialize;
 
@@ -99,13 +99,18 @@ impl CleanupRow {
             (true, _, false) => format!("until acknowledged, full at {limits}"),
             (false, true, true) => "last of each key".to_owned(),
             (false, true, false) => format!("last of each key, {limits}"),
-            (false, false, _) => limits,
+            (false, false, is_unlimited) => match &self.acknowledged_retention {
+                Some(kept) if is_unlimited => format!("{kept}, then until acknowledged"),
+                Some(kept) => format!("{kept}, then until acknowledged; at most {limits}"),
+                None => limits,
+            },
         }
     }
 
     /// The lines for `topic get`.
     pub(super) fn lines(&self, name: &str) -> Vec<String> {
-        let acknowledged = self.acknowledged_retention.iter().map(|age| format!("acknowledged kept for {age}"));
+        let acknowledged =
+            self.acknowledged_retention.iter().filter(|_| self.queue).map(|age| format!("acknowledged kept for {age}"));
         let waiting = self.compaction.iter().filter(|it| !it.started);
         let waiting = waiting.map(|_| format!("compaction   not started: run `quorate topic compact {name}`"));
         let unhandled = self.unhandled.map(|action| format!("unhandled    {action}"));
@@ -146,9 +151,6 @@ struct UnhandledRow {
     messages: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     first_offset: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    removal_time: Option<String>,
-    removed_messages: u64,
 }
 
 impl PartitionCleanupRow {
@@ -166,12 +168,7 @@ impl PartitionCleanupRow {
             requested: status.requested,
             rewrites: status.rewrites,
             tier: status.tier.as_ref().map(TierRow::of),
-            unhandled: status.unhandled.map(|it| UnhandledRow {
-                messages: it.messages,
-                first_offset: it.first_offset,
-                removal_time: it.removal_time.map(rfc3339_seconds),
-                removed_messages: it.removed_messages,
-            }),
+            unhandled: status.unhandled.map(|it| UnhandledRow { messages: it.messages, first_offset: it.first_offset }),
         }
     }
 }
@@ -183,16 +180,9 @@ pub(super) fn status_lines(topic: &Topic) -> Vec<String> {
         texts.filter(|(_, text)| !text.is_empty()).map(|(partition, text)| format!("partition {partition}: {text}"));
 
     let name = &topic.name;
-    let reported = || topic.cleanup.values().filter_map(|it| it.unhandled).filter(|it| it.reported);
-    let seek = reported().any(|it| it.abandoned_messages > 0).then(|| {
-        "`quorate subscription seek NAME --to earliest` delivers the unfinished jobs of a deleted subscription"
-            .to_owned()
-    });
-    let remedy = reported().any(|it| it.messages > it.abandoned_messages).then(|| match topic.queue {
-        true => format!("`quorate subscription create NAME --topic {name} --from unhandled` gets the unhandled jobs"),
-        false => format!("`quorate dlq redrive {name}` delivers the unhandled dead letters again"),
-    });
-    lines.chain(remedy).chain(seek).collect()
+    let is_reported = topic.cleanup.values().filter_map(|it| it.unhandled).any(|it| it.reported);
+    let remedy = format!("`quorate subscription create NAME --topic {name}` gets the unhandled jobs");
+    lines.chain(is_reported.then_some(remedy)).collect()
 }
 
 fn status_text(status: &CleanupStatus) -> String {
@@ -222,13 +212,8 @@ fn status_text(status: &CleanupStatus) -> String {
             .then(|| format!("that message has had {}", counted(u64::from(status.oldest_attempts), "failed attempt"))),
     );
 
-    if let Some(UnhandledStatus { messages, removal_time, removed_messages, .. }) = status.unhandled {
-        let until = removal_time.map(|time| format!(", kept until {}", rfc3339_seconds(time))).unwrap_or_default();
-        clauses.extend((messages > 0).then(|| format!("{}{until}", counted(messages, "unhandled message"))));
-        clauses.extend(
-            (removed_messages > 0).then(|| format!("{} removed", counted(removed_messages, "unhandled message"))),
-        );
-    }
+    let unhandled = status.unhandled.filter(|it| it.messages > 0);
+    clauses.extend(unhandled.map(|it| counted(it.messages, "unhandled message")));
     clauses.extend(status.tier.iter().map(TierRow::of).flat_map(TierRow::clauses));
     clauses.join("; ")
 }

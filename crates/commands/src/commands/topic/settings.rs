@@ -7,12 +7,15 @@ use quorate_client::{
     Compaction, LocalRetention, Partitioner, Retention, Topic, TopicOptions, TopicSpec, TopicUpdate, Unhandled,
 };
 use quorate_model::meta::kafka_settings::table::Setting;
+use quorate_model::meta::kept_time::KEPT_MS_DEFAULT;
 use quorate_model::period::{duration_text, parse_duration};
 
 use crate::values::{Limit, age_limit, count_limit, pair, pairs, size_limit, size_up_to};
 
 /// The default of `--tombstone-retention`.
 const TOMBSTONE_RETENTION: Duration = Duration::from_hours(24);
+/// The kept time of a topic that chooses no retention.
+const KEPT_TIME_DEFAULT: Duration = Duration::from_millis(KEPT_MS_DEFAULT);
 
 /// Settings that both `create` and `update` accept.
 #[derive(Clone, Debug, Default, PartialEq, Args)]
@@ -24,7 +27,7 @@ pub(crate) struct Settings {
     /// Number of replicas of each partition, on different nodes
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) replication_factor: Option<u32>,
-    /// Delete messages older than this, such as 7d, or `forever` to keep messages of any age
+    /// Delete messages older than this, such as 30d, even unfinished ones, or `forever` to keep messages of any age
     #[arg(long, value_name = "AGE", value_parser = age_limit)]
     pub(crate) retention: Option<Limit<Duration>>,
     /// Delete the oldest messages of a partition that is larger than this, such as 10GiB, or `forever` for no limit
@@ -49,14 +52,13 @@ pub(crate) struct Settings {
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = pair)]
     pub(crate) labels: Option<Vec<(String, String)>>,
     /// Keep each message until all subscriptions have acknowledged it. There is no limit on age then, and a partition
-    /// at --retention-bytes or --retention-messages refuses publishers
+    /// at --retention-bytes or --retention-messages refuses publishers. Changes only while the topic is empty
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) queue: Option<bool>,
     /// Delete messages of this age once no subscription needs them, such as 0s or 1h, or `forever`
     #[arg(long, value_name = "AGE", value_parser = acknowledged_limit)]
     pub(crate) retention_acknowledged: Option<Limit<Duration>>,
-    /// What a queue does with a job that no subscription takes: `report` it and delete it after a day, `keep` it, or
-    /// `drop` it like an acknowledged one
+    /// What a queue does with a job that no subscription takes: `keep` it, or `drop` it like an acknowledged one
     #[arg(long, value_name = "ACTION", value_parser = unhandled)]
     pub(crate) unhandled: Option<Unhandled>,
     /// Keep only the last message of each ordering key. A new topic then has no other limits unless they are given
@@ -83,22 +85,27 @@ pub(crate) fn acknowledged_limit(text: &str) -> Result<Limit<Duration>, String> 
 }
 
 pub(crate) fn unhandled(text: &str) -> Result<Unhandled, String> {
-    Unhandled::named(text).ok_or_else(|| "expected report, keep or drop".to_owned())
+    Unhandled::named(text).ok_or_else(|| "expected keep or drop".to_owned())
 }
 
 /// Like [`size_limit`], and also accepts zero.
-fn local_size_limit(text: &str) -> Result<Limit<u64>, String> {
+pub(crate) fn local_size_limit(text: &str) -> Result<Limit<u64>, String> {
     if text == "0" { Ok(Limit::AtMost(0)) } else { size_limit(text) }
 }
 
 impl Settings {
     /// The arguments that create a topic. Retention limits that weren't given take the cluster's defaults.
     pub(crate) fn creation(&self, name: &str, partitioner: Partitioner) -> Result<(TopicSpec, TopicOptions), String> {
-        let (given, mut options) = self.changes(Retention::default(), None, false)?;
+        let mut settings = self.clone();
+        // The API can't tell an absent kept time from `forever`, and gives the default age a kept time.
+        if self.retention_acknowledged == Some(Limit::Unlimited) {
+            settings.retention.get_or_insert(Limit::Unlimited);
+        }
+        let (given, mut options) = settings.changes(Retention::default(), None, false)?;
         let TopicUpdate { partitions, replication_factor, retention, max_message_bytes, labels, etag: _ } = given;
         options.local_retention = self.local_retention_over(None);
         options.partitioner = partitioner;
-        options.default_limits.extend(self.retention.is_none().then(|| "age".to_owned()));
+        options.default_limits.extend(settings.retention.is_none().then(|| "age".to_owned()));
         options.default_limits.extend(self.retention_bytes.is_none().then(|| "bytes".to_owned()));
         let name = name.to_owned();
         let labels = labels.unwrap_or_default();
@@ -113,6 +120,14 @@ impl Settings {
         }
         let (update, mut options) = settings.changes(present.retention, present.compaction, present.queue)?;
         options.local_retention = self.local_retention_over(present.local_retention);
+
+        // An update of the limits removes the default kept time unless it names that. Only a new age should do so.
+        let has_default = !present.queue && present.acknowledged_retention == Some(KEPT_TIME_DEFAULT);
+        let compacts = self.compact == Some(true);
+        if has_default && self.queue != Some(true) && (update.retention.is_some() || compacts) {
+            let stays = self.retention.is_none() && !compacts;
+            options.acknowledged_retention.get_or_insert(stays.then_some(KEPT_TIME_DEFAULT));
+        }
         Ok((update, options))
     }
 
@@ -226,7 +241,7 @@ pub(crate) fn texts(topic: &Topic) -> Vec<(&'static str, String)> {
         ("kafka_settings", pairs(&topic.kafka_settings)),
         ("queue", queue.to_string()),
         ("retention_acknowledged", acknowledged_retention.map_or_else(forever, duration_text)),
-        ("unhandled", topic.unhandled.unwrap_or_default().name().to_owned()),
+        ("unhandled", topic.unhandled.filter(|it| *it == Unhandled::Drop).unwrap_or_default().name().to_owned()),
         ("compact", compaction.is_some().to_string()),
         (
             "tombstone_retention",

@@ -5,6 +5,7 @@ use quorate_kafka_wire::messages::{
     AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
     alter_configs_response, incremental_alter_configs_response,
 };
+use quorate_model::meta::cleanup::CleanupChange;
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::{Reason, TopicChange, TopicState};
 
@@ -95,7 +96,8 @@ async fn alter(call: &Call, asked: &Alteration<'_>, mut is_newest: bool, validat
 /// Computes the update that applies a request's changes to a topic. The Kafka settings are read from a cluster map that
 /// is at least as new as `topic`, so the etag of `topic` detects a concurrent change of either.
 fn plan(call: &Call, topic: &TopicState, asked: &Alteration<'_>) -> Result<(TopicChange, TopicOptions), Refusal> {
-    let mut values = Values::of(&call.session, topic, call.session.metadata().kafka_settings(topic.id));
+    let mut values = Values::of(&call.session, topic);
+    let had_kept_time = values.kept_ms().is_some();
     if asked.replaces {
         values.clear();
     }
@@ -110,11 +112,18 @@ fn plan(call: &Call, topic: &TopicState, asked: &Alteration<'_>) -> Result<(Topi
         // Kafka has no setting for the limit on the number of messages, so the topic keeps its present limit.
         retention.messages = topic.retention.messages;
     }
+
+    // Writing the retention removes the default kept time, unless the change names it. `retention.ms=-1` must do so
+    // although it changes no limit.
+    let writes_retention = retention != topic.retention || had_kept_time != values.kept_ms().is_some();
+    let stored_kept_ms = call.session.metadata().cleanup(topic.id).acknowledged_ms;
+    let kept_ms = values.kept_ms().filter(|_| writes_retention).map(|ms| stored_kept_ms.unwrap_or(ms));
+    let cleanup = kept_ms.map(|ms| CleanupChange { acknowledged_ms: Some(Some(ms)), ..CleanupChange::default() });
     let change = TopicChange {
         etag: Some(topic.etag),
-        retention: Some(retention).filter(|retention| *retention != topic.retention),
+        retention: writes_retention.then_some(retention),
         max_message_bytes: Some(values.max_message_bytes()).filter(|bytes| *bytes != topic.max_message_bytes),
         ..no_change(topic)
     };
-    Ok((change, TopicOptions { kafka: Some(stored), ..TopicOptions::default() }))
+    Ok((change, TopicOptions { kafka: Some(stored), cleanup, ..TopicOptions::default() }))
 }

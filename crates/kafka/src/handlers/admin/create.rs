@@ -9,7 +9,6 @@ use quorate_kafka_wire::messages::{CreateTopicsRequest, CreateTopicsResponse};
 use quorate_kafka_wire::{ErrorCode, Uuid};
 use quorate_model::access::Permission;
 use quorate_model::limits::{MESSAGE_BYTES_DEFAULT, PARTITIONS_MAX, REPLICATION_FACTOR_MAX};
-use quorate_model::meta::kafka_settings::KafkaSettings;
 use quorate_model::meta::kafka_settings::table::PARTITIONER;
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::{TopicName, TopicState};
@@ -29,7 +28,7 @@ pub(crate) async fn create_topics(call: &Call, request: CreateTopicsRequest) -> 
         for_each_distinct(call, &request.topics, |it| &it.name, |it| Box::pin(create(call, it, validate_only))).await;
     let results = outcomes.into_iter().map(|(asked, outcome)| {
         let result = match outcome {
-            Ok((topic, settings)) => created(call, &topic, &settings, validate_only),
+            Ok((topic, values)) => created(call, &topic, values, validate_only),
             Err(Refusal { code, message }) => {
                 CreatableTopicResult { error_code: code, error_message: Some(message), ..Default::default() }
             }
@@ -70,7 +69,7 @@ async fn create(
     call: &Call,
     asked: &CreatableTopic,
     validate_only: bool,
-) -> Result<(Arc<TopicState>, KafkaSettings), Refusal> {
+) -> Result<(Arc<TopicState>, Values), Refusal> {
     let name = TopicName::parse(&asked.name)?;
     let mut assigned = Vec::from_iter(&asked.assignments);
     assigned.sort_by_key(|it| it.partition_index);
@@ -78,8 +77,7 @@ async fn create(
     let (partitions, replication_factor) = counts(call, asked)?;
     let mut values = Values::new(call.session.default_retention(false), replication_factor.unwrap_or_default());
     values.change(&Vec::from_iter(asked.configs.iter().map(|it| (it.name.as_str(), SET, it.value.as_deref()))))?;
-    let settings = values.stored();
-    let kafka = Some(settings.clone()).filter(|settings| !settings.0.is_empty());
+    let kafka = Some(values.stored()).filter(|settings| !settings.0.is_empty());
     let plan = TopicPlan {
         name,
         partitions,
@@ -90,7 +88,7 @@ async fn create(
         assignment,
     };
     let created = call.session.create_planned_topic(plan, validate_only).await;
-    created.map(|topic| (topic, settings)).map_err(|error| Refusal::of(&error, ErrorCode::INVALID_CONFIG))
+    created.map(|topic| (topic, values)).map_err(|error| Refusal::of(&error, ErrorCode::INVALID_CONFIG))
 }
 
 /// The number of partitions of a new topic, and its replication factor, which is `None` if the default applies.
@@ -126,14 +124,14 @@ fn counts(call: &Call, asked: &CreatableTopic) -> Result<(u32, Option<u32>), Ref
     Ok((partitions.unwrap_or(call.default_partitions), replicas))
 }
 
-fn created(call: &Call, topic: &TopicState, settings: &KafkaSettings, validate_only: bool) -> CreatableTopicResult {
+fn created(call: &Call, topic: &TopicState, mut values: Values, validate_only: bool) -> CreatableTopicResult {
     let map = call.session.metadata();
     let topic_id = if validate_only { Uuid::ZERO } else { uuid(&map, topic.id) };
     let result = CreatableTopicResult { topic_id, error_message: None, ..Default::default() };
     if !call.session.may(Permission::TopicsGet, topic.name.as_str()) {
         return CreatableTopicResult { topic_config_error_code: ErrorCode::TOPIC_AUTHORIZATION_FAILED, ..result };
     }
-    let values = Values::of(&call.session, topic, settings);
+    values.replication_factor = topic.replication_factor;
     let configs = values.described().map(|(setting, value, config_source)| CreatableTopicConfigs {
         name: setting.name.to_owned(),
         value: Some(value),

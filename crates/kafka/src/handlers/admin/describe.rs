@@ -85,11 +85,10 @@ fn select(
 
 fn topic(call: &Call, name: &str, is_newest: bool) -> Result<Vec<Entry>, Refusal> {
     let topic = find(call, name, is_newest)?;
-    let map = call.session.metadata();
     if !call.session.may(Permission::TopicsGet, name) {
         return Err(Refusal::new(ErrorCode::TOPIC_AUTHORIZATION_FAILED, format!("topics.get on {name} is missing")));
     }
-    let values = Values::of(&call.session, &topic, map.kafka_settings(topic.id));
+    let values = Values::of(&call.session, &topic);
     let described = values.described().map(|(setting, value, source)| {
         let own = (source == SOURCE_TOPIC).then(|| synonym(setting.name, value.clone(), source));
         let default = values.default(setting).filter(|_| !setting.synonym.is_empty());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_broker::Session;
+use quorate_broker::{KeptTimes as _, Session};
 use quorate_kafka_wire::ErrorCode;
 use quorate_model::limits::{MESSAGE_BYTES_CAP, MESSAGE_BYTES_DEFAULT};
 use quorate_model::meta::kafka_settings::table::{Kind, MIN_INSYNC_REPLICAS, PARTITIONER, SETTINGS, Setting, items};
@@ -35,23 +35,35 @@ pub(super) struct Values {
     /// The settings that don't follow their default, including the partitioner.
     set: KafkaSettings,
     default_retention: Retention,
-    replication_factor: u32,
+    /// The kept time that replaces the default limit on age. It is shown as the default of `retention.ms`.
+    kept_ms: Option<u64>,
+    pub(super) replication_factor: u32,
 }
 
 impl Values {
     /// The settings of a topic that sets none.
     pub(super) fn new(default_retention: Retention, replication_factor: u32) -> Self {
-        Self { set: KafkaSettings::default(), default_retention, replication_factor }
+        Self { set: KafkaSettings::default(), default_retention, kept_ms: None, replication_factor }
     }
 
-    /// The settings of a topic. The topic's native fields, such as its retention, take precedence over the Kafka
-    /// settings in `stored`, because Quorate's own clients change only those fields.
-    pub(super) fn of(session: &Session, topic: &TopicState, stored: &KafkaSettings) -> Self {
+    /// The settings of a topic. The topic's native fields, such as its retention, take precedence over its stored
+    /// Kafka settings, because Quorate's own clients change only those fields.
+    pub(super) fn of(session: &Session, topic: &TopicState) -> Self {
+        let map = session.metadata();
         let mut values = Self::new(session.default_retention(topic.id.is_keyed()), topic.replication_factor);
-        values.set = stored.clone();
+        values.set = map.kafka_settings(topic.id).clone();
+        let own_kept_ms = map.lifetime_ms(topic.id).filter(|_| topic.retention.age_ms.is_none());
+        values.kept_ms = own_kept_ms.or(session.default_kept_ms().filter(|_| !topic.id.is_keyed()));
+
         let retention = values.retention();
-        if !stored.keeps_everything() {
+        if own_kept_ms.is_some() {
+            values.set.0.remove(RETENTION_MS);
+        } else if values.kept_ms().is_some() {
+            values.set.0.insert(RETENTION_MS.to_owned(), limit_text(topic.retention.age_ms));
+        } else if !values.set.keeps_everything() {
             values.correct(RETENTION_MS, retention.age_ms, topic.retention.age_ms);
+        }
+        if !values.set.keeps_everything() {
             values.correct(RETENTION_BYTES, retention.bytes, topic.retention.bytes);
         }
         values.correct(MAX_MESSAGE_BYTES, Some(values.max_message_bytes()), Some(topic.max_message_bytes));
@@ -118,6 +130,12 @@ impl Values {
         Ok(())
     }
 
+    /// The kept time that the settings ask for. A given `retention.ms` is a limit instead, and so is the default of a
+    /// topic with `compact,delete`.
+    pub(super) fn kept_ms(&self) -> Option<u64> {
+        self.kept_ms.filter(|_| !self.set.0.contains_key(RETENTION_MS) && !self.set.is_compacted())
+    }
+
     /// The limits of age and size that the settings ask for.
     pub(super) fn retention(&self) -> Retention {
         if self.set.keeps_everything() {
@@ -128,7 +146,7 @@ impl Values {
         let limit = |name: &str| self.set.0.get(name).map(|text| text.parse::<u64>().ok().map(|it| it.max(1)));
         let age_ms = limit(RETENTION_MS).map(|ms| ms.filter(|ms| *ms < FOREVER_MS));
         Retention {
-            age_ms: age_ms.unwrap_or(self.default_retention.age_ms),
+            age_ms: age_ms.unwrap_or(self.default_retention.age_ms.filter(|_| self.kept_ms().is_none())),
             bytes: limit(RETENTION_BYTES).unwrap_or(self.default_retention.bytes),
             messages: self.default_retention.messages,
         }
@@ -168,7 +186,7 @@ impl Values {
 
     pub(super) fn default(&self, setting: &Setting) -> Option<String> {
         match setting.name {
-            RETENTION_MS => Some(limit_text(self.default_retention.age_ms)),
+            RETENTION_MS => Some(limit_text(self.kept_ms().or(self.default_retention.age_ms))),
             RETENTION_BYTES => Some(limit_text(self.default_retention.bytes)),
             MAX_MESSAGE_BYTES => Some(MESSAGE_BYTES_DEFAULT.to_string()),
             // The value is a majority of the replicas, because every write waits for a majority.

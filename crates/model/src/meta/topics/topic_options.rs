@@ -78,8 +78,8 @@ impl MetaMachine {
         options: TopicOptions,
     ) -> Result<MetaReply, MetaRejected> {
         match topic {
-            TopicCommand::Create(new) => self.create_topic_as(new, None, false, options),
-            TopicCommand::CreateKeyed(new) => self.create_topic_as(new, None, true, options),
+            TopicCommand::Create(new) => self.create_topic_with(new, false, options),
+            TopicCommand::CreateKeyed(new) => self.create_topic_with(new, true, options),
             TopicCommand::Update(change) => self.update_topic_with(change, options),
         }
     }
