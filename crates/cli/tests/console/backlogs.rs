@@ -34,8 +34,14 @@ fn a_shorter_retention_needs_confirmation(cluster: &Cluster, browser: &Browser) 
     browser.fill(&[("bytes", ""), ("messages", "0")]);
     browser.press("Save");
     browser.wait_for("Retention by count: 0 is ambiguous");
-    browser.fill(&[("age", "1s"), ("bytes", "10GB"), ("messages", "")]);
-    browser.wait_for("may remove unread messagesSubscription workers: 3");
+    browser.fill(&[("age", "2w"), ("messages", "")]);
+    browser.press("Save");
+    browser.wait_for("Retention by age14d");
+
+    browser.wait_for_no_dialog();
+    browser.press("Edit");
+    browser.fill(&[("age", "1s"), ("bytes", "10GB")]);
+    browser.wait_for("This deletes about 3 messages now. Still to be processed: 3.Subscription workers: 3");
     browser.wait_until("document.querySelector('dialog .primary').disabled");
     browser.fill(&[("confirm", "jobs")]);
     browser.press("Save");
@@ -64,6 +70,20 @@ fn one_dead_letter_of_two_is_redriven(cluster: &Cluster, browser: &Browser) {
     browser.wait_for("1 dead letter redriven");
     browser.press("Close");
     browser.wait_for_column(7, &["redriven", "Redrive one"]);
+    browser.wait_for_tile("Not redriven", "1");
+
+    // The subscription that holds the other letter can't cancel it, and outlives the one in which it failed.
+    browser.visit("subscriptions/quorate.redrive.dead/messages?state=waiting");
+    browser.wait_for("1 message;");
+    browser.wait_for_buttons("table", &[]);
+    browser.visit("subscriptions/failing/settings");
+    browser.press("Delete");
+    browser.wait_for("Its dead letters stay in dead (not redriven: 1)");
+    browser.fill(&[("confirm", "failing")]);
+    browser.press("Delete");
+    browser.wait_for_column(1, &["workers"]);
+    browser.visit("dead-letters");
+    browser.wait_for_column(3, &["1"]);
 }
 
 /// Inexact figures and forecasts take minutes to provoke in a cluster, so this check rewrites the responses that the

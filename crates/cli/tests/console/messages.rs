@@ -41,7 +41,7 @@ fn messages_are_listed_searched_shown_exactly_and_published() {
 fn a_search_continues_to_the_start_and_follows_new_messages(cluster: &Cluster, browser: &Browser) {
     cluster.line("topic create long").ok();
     cluster.line(r#"pub long {"rare":1}"#).ok();
-    // More messages than one request of the search scans. The filter fails for them, because they aren't JSON.
+    // More messages than one request of the search scans. The filter passes them, because they aren't JSON.
     cluster.line("pub long filler --count 12000").ok();
     browser.visit("topics/long");
     browser.fill(&[("filter", "json.rare >")]);
@@ -120,13 +120,14 @@ fn a_topic_is_edited_purged_and_deleted(cluster: &Cluster, browser: &Browser) {
     browser.wait_for_no_dialog();
 
     browser.press("Purge");
+    browser.wait_for("This deletes 12,003 messages now");
     browser.fill(&[("confirm", "orders")]);
     browser.wait_until("document.querySelector('dialog .primary').disabled");
     browser.fill(&[("confirm", "long")]);
     browser.press("Purge");
     browser.wait_for("12,003 messages deleted");
     browser.press("Close");
-    browser.submit("Delete", &[("confirm", "long")], "Delete");
+    browser.submit("Delete", &[], "Delete");
     browser.wait_for_column(1, &["orders"]);
     browser.visit("topics/long");
     browser.wait_for("quorate explain TOPIC_NOT_FOUND");
@@ -138,8 +139,8 @@ fn escapes_tombstones_and_failing_filters_are_explained(cluster: &Cluster, brows
     cluster.run(&["pub", "cities", r#"["\u5317\u4eac \ud83d\ude00"]"#, r#"["\\u5317\\u4eac"]"#]).ok();
     browser.visit("topics/cities?text=%E5%8C%97%E4%BA%AC");
     browser.wait_for_column(DATA, &["[\"\u{5317}\u{4eac} \u{1f600}\"]"]);
-    browser.visit("topics/cities?filter=json.total==1");
-    browser.wait_for("The filter fails for 2 of the newest 2 messages");
+    browser.visit("topics/cities?filter=int(json[0])==1");
+    browser.wait_for("the filter fails for message");
     browser.visit("topics/cities?text=%F0%9F%98%80");
     browser.wait_until("(document.querySelector('td a').click(), true)");
     browser.wait_for("[\n  \"\u{5317}\u{4eac} \u{1f600}\"\n]");

@@ -59,13 +59,27 @@ fn a_queues_findings_have_buttons(cluster: &Cluster, browser: &Browser) {
     post(cluster, "subscriptions", &json!({ "name": "picky", "topic": "jobs", "filter": "priority == 9" }));
     cluster.line("pub jobs unwanted").ok();
     browser.visit("topics/jobs");
-    browser.wait_for_buttons(".finding", &["Create subscription", "Keep unhandled jobs"]);
+    browser.wait_for_buttons(".finding", &["Create subscription"]);
     browser.visit("");
-    browser.submit("Keep unhandled jobs", &[], "Save");
-    browser.wait_for_buttons(FINDINGS, &["Create subscription"]);
-    assert_eq!(get(cluster, "topic", "jobs")["unhandled"], "keep");
     browser.submit("Create subscription", &[("name", "others")], "Create");
     browser.wait_for_tile("Backlog", "1");
+
+    // The form counts again while it is open, and its confirmation forces the deletion.
+    browser.visit("subscriptions/others/settings");
+    browser.press("Delete");
+    browser.wait_for("Messages that others would never process: 1");
+    cluster.line("pub jobs second third").ok();
+    browser.wait_for("Messages that others would never process: 3");
+    browser.fill(&[("confirm", "others")]);
+    browser.press("Delete");
+    browser.wait_for_column(1, &["picky"]);
+
+    cluster.line("subscription update picky --filter int(attributes.n)>0").ok();
+    cluster.line("pub jobs -H n=one odd").ok();
+    browser.visit("subscriptions/picky");
+    browser.submit("Cancel message", &[], "Cancel message");
+    browser.wait_for("Cancelled in time");
+    browser.press("Close");
     cluster.line("topic delete jobs --yes").ok();
 }
 

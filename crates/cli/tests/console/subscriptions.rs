@@ -144,6 +144,6 @@ fn a_long_table_is_paged_sorted_and_searched(cluster: &Cluster, browser: &Browse
     browser.wait_for_column(1, &names[60..]);
 
     browser.visit("subscriptions/idle-74/settings");
-    browser.submit("Delete", &[("confirm", "idle-74")], "Delete");
+    browser.submit("Delete", &[], "Delete");
     browser.wait_for("65 subscriptions");
 }

@@ -14,7 +14,19 @@ fn queues_and_compacted_topics_are_created_and_edited() {
     browser.wait_until("document.activeElement.name === 'name'");
     browser.type_keys(&format!("plain{TAB}{TAB}2{ENTER}"));
     browser.wait_for("2 partitions · 1 replica");
-    assert_eq!(get(&cluster, "topic", "plain")["retention"], json!({ "age": "604800s" }));
+    let times = || {
+        let topic = get(&cluster, "topic", "plain");
+        json!([topic["acknowledged_retention"], topic["retention"]["age"]])
+    };
+    assert_eq!(times(), json!(["604800s", null]));
+
+    // A limit on size leaves the kept time, and a limit on age replaces it. Nothing goes, so nothing is asked.
+    browser.visit("topics/plain/settings");
+    browser.submit("Edit", &[("bytes", "1GB")], "Save");
+    browser.wait_for("7d, and until they are processedRetention by ageno limitRetention by size1 GB");
+    browser.submit("Edit", &[("age", "30d")], "Save");
+    browser.wait_for("Retention by age30d");
+    assert_eq!(times(), json!([null, "2592000s"]));
 
     a_queue_has_its_settings(&cluster, &browser);
     a_compacted_topic_keeps_the_last_message_of_each_key(&cluster, &browser);
@@ -35,14 +47,16 @@ fn a_queue_has_its_settings(cluster: &Cluster, browser: &Browser) {
     assert_eq!(queue["acknowledged_retention"], "300s");
     assert_eq!(queue["unhandled"], "keep");
 
+    cluster.line("subscription create picky --topic jobs --filter priority==9").ok();
+    cluster.line("pub jobs unwanted").ok();
     browser.visit("topics/jobs/settings");
     browser.press("Edit");
-    browser.fill(&[("unhandled", "report")]);
-    browser.wait_for("The stored jobs that no subscription takes will be removed");
+    browser.fill(&[("unhandled", "drop")]);
+    browser.wait_for("This deletes 1 job that no subscription takes");
     browser.wait_until("document.querySelector('dialog .primary').disabled");
     browser.fill(&[("confirm", "jobs")]);
     browser.press("Save");
-    browser.wait_for("Retention if acknowledged5mUnhandled jobsreport");
+    browser.wait_for("Keep finished jobs for5mUnhandled jobsdrop");
 }
 
 fn a_compacted_topic_keeps_the_last_message_of_each_key(cluster: &Cluster, browser: &Browser) {
@@ -56,10 +70,6 @@ fn a_compacted_topic_keeps_the_last_message_of_each_key(cluster: &Cluster, brows
     browser.visit("topics/prices/settings");
     browser.submit("Edit", &[("maxLag", "1h")], "Save");
     browser.wait_for("Tombstone retention2dMinimum compaction lagnoneMaximum compaction lag1h");
-    browser.press("Edit");
-    browser.fill(&[("age", "1h")]);
-    browser.wait_for("may remove the current values of keys");
-    browser.press("Cancel");
 
     cluster.line("pub prices --key-separator = tea=cheap tea=dear").ok();
     browser.submit("Compact", &[], "Compact");

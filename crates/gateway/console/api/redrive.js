@@ -6,13 +6,13 @@ import { delay, path, request } from "./client.js";
 const FULL_PAUSE_MS = 1000;
 
 /**
- * The subscription that stores the progress of redriving a topic.
+ * The subscription that holds a topic's dead letters until they are redriven.
  * @param {string} topic
  */
 export const redriveSubscription = (topic) => `quorate.redrive.${topic}`;
 
 /**
- * Whether a subscription only stores such progress. It has a backlog and no consumer by design.
+ * Whether a subscription only holds dead letters. It has a backlog and no consumer by design.
  * @param {Json} it
  */
 export const isRedrive = (it) => it.name === redriveSubscription(it.topic);

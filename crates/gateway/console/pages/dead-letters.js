@@ -21,7 +21,8 @@ import { PUBLISHED_COLUMN, messageKey } from "./topic-messages.js";
 const arriving = (topic) => total(topic.deadLetterSources.map((it) => it.figure("dead_lettered_per_second")));
 
 /** @param {Topic} topic */
-const sources = (topic) => joined(topic.deadLetterSources.map((it) => link("subscriptions", it.name)));
+const sources = ({ deadLetterSources: all }) =>
+  all.length > 0 ? joined(all.map((it) => link("subscriptions", it.name))) : "earlier subscriptions";
 
 /** @type {import("../ui/table.js").Column<Topic>[]} */
 const TOPIC_COLUMNS = [
@@ -35,7 +36,7 @@ const TOPIC_COLUMNS = [
 export function DeadLetterTopicsPage() {
   const selection = select(TOPIC_COLUMNS, deadLetterTopics());
   return html`
-    <${Header} title="Dead letters" about="Messages that used all their delivery attempts" />
+    <${Header} title="Dead letters" about="Failed messages, kept until they are redriven or purged" />
     <${Card}>
       <${Listing} selection=${selection} noun="topic" empty="No subscription has a dead-letter topic." />
     <//>`;
@@ -76,17 +77,18 @@ export const redrivable = ({ name, deadLetterSources }) =>
  */
 async function runRedrive(subscriptions, which, { report, signal }) {
   let [redriven, unavailable] = [0, 0];
+  let reason = "";
   const done = () => `${counted(redriven, "dead letter")} redriven.`;
   for (const name of subscriptions) {
     for await (const response of redrive(name, which, signal)) {
       redriven += response.redriven;
       unavailable += response.unavailable;
+      reason ||= response.unavailable_reason;
       report(html`<progress /> ${done()} ${response.backlog_full && `Waiting for ${name} to process them.`}`);
     }
   }
   if (unavailable === 0) return done();
-  return html`${done()} The original of ${count(unavailable)} is gone;${" "}
-    <code>quorate dlq redrive</code> publishes copies.`;
+  return `${done()} ${count(unavailable)} couldn't be redriven${reason ? `: ${reason}` : ""}.`;
 }
 
 /**

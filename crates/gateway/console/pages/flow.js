@@ -3,7 +3,7 @@
 import { count, rate } from "../format.js";
 import { html } from "../preact.js";
 import { address, href } from "../router.js";
-import { cluster, deadLettersIn, workingSubscriptions } from "../state/cluster.js";
+import { cluster, deadLettersIn, isDeadLetterTopic, workingSubscriptions } from "../state/cluster.js";
 import { describe } from "../state/figures.js";
 import { useDiagnosis } from "../state/findings.js";
 import { Card, Header } from "../ui/parts.js";
@@ -40,7 +40,7 @@ function graph(findings) {
   for (const topic of cluster.topics.values()) {
     const { name } = topic;
     const box =
-      topic.deadLetterSources.length > 0
+      isDeadLetterTopic(topic)
         ? { kind: "dead", detail: `dead letters · ${describe(deadLettersIn(topic))}`, link: href("dead-letters", name) }
         : { kind: "topic", detail: `topic · ${describe(topic.rate, rate)}`, link: href("topics", name) };
     boxes.set(`topic ${name}`, { resource: topic, ...box });

@@ -10,7 +10,7 @@ import { cluster } from "../state/cluster.js";
 import { Action } from "../ui/dialog.js";
 import { Card, ErrorBox, Facts, Header, Loading, badge, code, link } from "../ui/parts.js";
 import { usePolled } from "../ui/polling.js";
-import { cancelMessage } from "./subscription-messages.js";
+import { cancelMessage, mayCancel } from "./subscription-messages.js";
 import { deleteMessage } from "./topic-forms.js";
 import { isStore } from "./topics.js";
 
@@ -41,7 +41,7 @@ function Trace({ id, trace }) {
     <div key=${it.subscription} class="trace">
       <h3>${link("subscriptions", it.subscription)}${badge(it.state.replaceAll("_", " "), it.state === "retrying"
         ? "warn" : "")}
-        ${CANCELLABLE.includes(it.state) && can("subscriptions.consume", it.subscription) &&
+        ${CANCELLABLE.includes(it.state) && mayCancel(it.subscription) &&
           html`<${Action} style="small danger" form=${() => cancelMessage(it.subscription, id)}>Cancel<//>`}</h3>
       <div class="quiet">${it.detail}</div>
       <${Timeline} events=${it.events} />

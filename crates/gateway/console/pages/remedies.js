@@ -12,7 +12,8 @@ import { drain } from "./node-forms.js";
 import { mayPut, pauseOrResumeSchedule, takeOverSchedule } from "./schedule-forms.js";
 import { attachSchema, detachSchema } from "./schema-forms.js";
 import { createSubscription, deleteSubscription, editSubscription, pauseOrResume } from "./subscription-forms.js";
-import { compactTopic, editTopic, keepUnhandled } from "./topic-forms.js";
+import { cancelMessage, mayCancel } from "./subscription-messages.js";
+import { compactTopic, editTopic } from "./topic-forms.js";
 
 /** @typedef {import("../state/findings.js").Finding} Finding */
 
@@ -61,6 +62,7 @@ function subscriptionRemedies(finding) {
   if (!subscription) return [];
   const { name, settings } = subscription;
   const mayUpdate = can("subscriptions.update", name);
+  const blocking = finding.kind === "filter_failed" && subscription.numbers?.filter_failed_message_id;
   const needsEdit =
     SUBSCRIPTION_SETTINGS.includes(finding.kind) || advises(finding, /subscription update|change the URL/i);
   return [
@@ -70,6 +72,7 @@ function subscriptionRemedies(finding) {
       "Take over",
       () => takeOverSubscription(name),
     ],
+    [blocking && mayCancel(name), "Cancel message", () => cancelMessage(name, blocking)],
     [needsEdit && mayUpdate, "Edit subscription", () => editSubscription(subscription)],
     [
       advises(finding, /subscription delete/) && can("subscriptions.delete", name),
@@ -100,7 +103,7 @@ function retentionRemedies(finding) {
 function topicRemedies(finding) {
   const topic = cluster.topics.get(finding.subject?.topic ?? "");
   if (!topic) return [];
-  const { name, settings } = topic;
+  const { name } = topic;
   const { kind } = finding;
   const [mayUpdate, mayErase] = [can("topics.update", name), can("topics.erase", name)];
   const maySubscribe = canAny("subscriptions.create") && can("topics.read", name);
@@ -111,11 +114,6 @@ function topicRemedies(finding) {
       () => createSubscription(name),
     ],
     [advises(finding, /dlq (peek|redrive)/) && redrivable(topic).length > 0, "Redrive", () => redriveAll(topic)],
-    [
-      advises(finding, /--unhandled keep`|--queue`/) && mayErase,
-      settings.queue ? "Keep unhandled jobs" : "Make it a queue",
-      () => keepUnhandled(topic),
-    ],
     [advises(finding, /topic compact/) && mayErase, "Compact", () => compactTopic(topic)],
     [TOPIC_SETTINGS.includes(kind) && mayUpdate, "Edit topic", () => editTopic(topic)],
     [kind === "schema_deleted" && mayUpdate, "Attach schema", () => attachSchema({ topic: name })],

@@ -1,6 +1,11 @@
 // The fields of a topic's retention.
 
-import { exactDuration, exactSize, parseDuration, parseSize, secondsOf } from "../format.js";
+import { counted, exactDuration, exactSize, parseDuration, parseSize, secondsOf } from "../format.js";
+import { html } from "../preact.js";
+import { previewRemoval } from "./removal.js";
+
+/** The kept time of a new topic, and the least that applies to a topic without subscriptions. */
+export const DEFAULT_KEPT = { text: "7d", seconds: 7 * 86400 };
 
 const LABELS = { age: "Retention by age", bytes: "Retention by size", messages: "Retention by count" };
 
@@ -9,10 +14,26 @@ const LABELS = { age: "Retention by age", bytes: "Retention by size", messages: 
  * @returns {import("../ui/dialog.js").Field[]}
  */
 export const retentionFields = ({ age, bytes, messages }) => [
-  field("age", exactDuration(age), "Such as `7d`."),
+  field("age", exactDuration(age), "Also removes unprocessed messages."),
   field("bytes", exactSize(bytes), "Per partition, such as `10GB`."),
   field("messages", String(messages ?? ""), "Messages per partition."),
 ];
+
+/**
+ * The field for the time after which a topic removes the messages that every subscription has finished.
+ * @param {string} [kept] as the API gives it
+ * @returns {import("../ui/dialog.js").Field}
+ */
+export const keptField = (kept) => ({
+  name: "kept",
+  label: "Keep messages for",
+  value: exactDuration(kept),
+  half: true,
+  hint: "Unprocessed ones stay longer. Empty: forever. A new limit on age replaces `7d`.",
+});
+
+/** @param {Record<string, string>} values */
+export const keptOf = ({ kept }) => limitOf(kept) || undefined;
 
 /**
  * @param {keyof LABELS} name
@@ -45,29 +66,31 @@ const ambiguousZero = (label) =>
   new Error(`${label}: 0 is ambiguous. For no limit, write "forever". To delete the messages, purge the topic.`);
 
 /**
- * Whether the fields may set a lower limit than is stored. Invalid ones set none.
- * @param {Record<string, string>} values
- * @param {Json} [stored]
+ * Says how many finished messages a shorter kept time would delete now.
+ * @param {import("../state/resources.js").Topic} topic
+ * @param {string} kept
+ * @returns {Promise<View>} nothing if none would go
  */
-export function shortensRetention(values, stored = {}) {
-  const isLower = (next = Number.POSITIVE_INFINITY, last = Number.POSITIVE_INFINITY) => next < last;
-  try {
-    const { age, bytes, messages } = retentionOf(values, stored);
-    if (isLower(bytes, stored.bytes) || isLower(messages, stored.messages)) return true;
-    return age !== undefined && age !== exactDuration(stored.age) && isLower(leastSeconds(age), secondsOf(stored.age));
-  } catch {
-    return false;
-  }
+export async function keptWarning({ name, settings, subscriptions }, kept) {
+  const seconds = knownSeconds(kept);
+  if (seconds >= (secondsOf(settings.acknowledged_retention) ?? Number.POSITIVE_INFINITY)) return undefined;
+  const age = subscriptions.length === 0 && seconds < DEFAULT_KEPT.seconds ? DEFAULT_KEPT.text : kept;
+  // A limit on age would delete the same messages, and the owed ones besides.
+  const { messages, owed_messages: owed, incomplete, estimated } =
+    await previewRemoval({ topic: name, retention: { age } });
+  if (incomplete || estimated) return html`<strong>The messages that would go couldn't be counted.</strong>`;
+  const finished = messages - owed;
+  return finished > 0 && html`<strong>This deletes about ${counted(finished, "processed message")} now.</strong>`;
 }
 
 /**
- * The broker knows more spellings of a duration than the console. Those count as the shortest.
- * @param {string} age
+ * The broker knows more spellings of a duration than the console. Those give NaN.
+ * @param {string} duration
  */
-function leastSeconds(age) {
+function knownSeconds(duration) {
   try {
-    return parseDuration(LABELS.age, age);
+    return parseDuration("", duration);
   } catch {
-    return 0;
+    return Number.NaN;
   }
 }

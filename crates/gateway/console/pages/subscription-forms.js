@@ -3,9 +3,10 @@
 import { path, request, update } from "../api/client.js";
 import { exactDuration, pairLines, parsePairs, splitDurations } from "../format.js";
 import { navigate } from "../router.js";
-import { cluster, refresh } from "../state/cluster.js";
+import { cluster, deadLettersIn, refresh } from "../state/cluster.js";
 import { describe, mayBePositive } from "../state/figures.js";
 import { breakerFields, breakerOf, pushFields, pushOf } from "./delivery-fields.js";
+import { removalWarning } from "./removal.js";
 import { initialValues, optionalNumber } from "./topic-forms.js";
 
 /** @typedef {import("../state/resources.js").Subscription} Subscription */
@@ -320,12 +321,21 @@ export const pauseOrResume = ({ name, settings: { paused } }) => ({
   title: `${paused ? "Resume" : "Pause"} ${name}`,
   text: paused
     ? "Deliveries continue with the backlog."
-    : "Deliveries stop until you resume. Consumers stay connected, and the backlog grows. Retention goes on.",
+    : "Deliveries stop until you resume. Consumers stay connected, and the backlog grows. Retention limits still apply.",
   submit: paused ? "Resume" : "Pause",
   async run() {
     await request(path`subscriptions/${name}:${paused ? "resume" : "pause"}`, { body: {} });
   },
 });
+
+/** @param {Record<string, string>} values */
+const needsTime = ({ to }) => to === "time" || to === "skip";
+
+/** @param {Record<string, string>} values */
+const positionOf = ({ to, time }) => (needsTime({ to }) ? { time: new Date(time).toISOString() } : { [to]: {} });
+
+/** @param {Record<string, string>} values */
+const skipsBacklog = ({ to }) => to === "skip" || to === "latest";
 
 /**
  * @param {Subscription} subscription
@@ -333,41 +343,50 @@ export const pauseOrResume = ({ name, settings: { paused } }) => ({
  */
 export const seekSubscription = ({ name }) => ({
   title: `Seek ${name}`,
-  text: "Earlier messages are skipped, even if unprocessed. All later ones are delivered, even if processed before.",
+  text: "All messages from the position on are delivered, even if they were processed before.",
   fields: [
     {
       name: "to",
       label: "Position",
       options: [
-        ["time", "A time"],
+        ["time", "A time: keep the older backlog"],
+        ["skip", "A time: skip the older backlog"],
         ["earliest", "The oldest message: deliver everything again"],
         ["latest", "The end: skip the whole backlog"],
       ],
     },
-    { name: "time", label: "Time", type: "datetime-local", required: true, when: (values) => values.to === "time" },
+    { name: "time", label: "Time", type: "datetime-local", required: true, when: needsTime },
   ],
+  loss: async (values) => skipsBacklog(values) && removalWarning({ subscription: name, before: positionOf(values) }),
   confirm: name,
   submit: "Seek",
   danger: true,
-  async run({ to, time }) {
-    const position = to === "time" ? { time: new Date(time).toISOString() } : { [to]: {} };
-    await request(path`subscriptions/${name}:seek`, { body: { position } });
+  async run(values, { isConfirmed }) {
+    const body = { position: positionOf(values), force: isConfirmed && skipsBacklog(values) };
+    await request(path`subscriptions/${name}:seek`, { body });
   },
 });
+
+/** @param {Json} settings */
+function deadLettersText({ dead_letter_policy: policy }) {
+  const topic = cluster.topics.get(policy?.topic);
+  if (!topic || !mayBePositive(deadLettersIn(topic))) return "";
+  return ` Its dead letters stay in ${topic.name} (not redriven: ${describe(deadLettersIn(topic))}).`;
+}
 
 /**
  * @param {Subscription} subscription
  * @returns {Form}
  */
-export const deleteSubscription = ({ name, backlog }) => ({
+export const deleteSubscription = ({ name, settings }) => ({
   title: `Delete ${name}`,
-  text: "This deletes the subscription and its position. The messages stay in the topic. It can't be undone.",
-  warning: () => mayBePositive(backlog) && `Unread messages: ${describe(backlog)}`,
+  text: `This deletes the subscription and its position. It can't be undone.${deadLettersText(settings)}`,
+  loss: () => removalWarning({ subscription: name }),
   confirm: name,
   submit: "Delete",
   danger: true,
-  async run() {
-    await request(path`subscriptions/${name}`, { method: "DELETE" });
+  async run(_values, { isConfirmed }) {
+    await request(path`subscriptions/${name}`, { method: "DELETE", query: { force: isConfirmed } });
     navigate("subscriptions");
   },
 });

@@ -2,12 +2,14 @@
 
 import { path, request } from "../api/client.js";
 import { listByState, stateOf } from "../api/message-states.js";
+import { isRedrive } from "../api/redrive.js";
 import { counted } from "../format.js";
 import { useDecoding } from "../messages/decoding.js";
 import { preview } from "../messages/payload.js";
 import { html, useEffect, useMemo, useState } from "../preact.js";
 import { address, setQuery } from "../router.js";
 import { can } from "../state/caller.js";
+import { cluster } from "../state/cluster.js";
 import { Action } from "../ui/dialog.js";
 import { STATE_COLUMN, STATE_LEVELS, attemptColumns, whyUnknown } from "../ui/message-status.js";
 import { Card, ErrorBox } from "../ui/parts.js";
@@ -23,6 +25,13 @@ const REFUSALS = new Map([
   ["dead", "Too late: the message became a dead letter."],
   ["expired", "Not cancelled: the message has expired."],
 ]);
+
+/**
+ * Cancelling a dead letter in the subscription that holds it would mark it as redriven without delivering it.
+ * @param {string} name of a subscription
+ */
+export const mayCancel = (name) =>
+  can("subscriptions.consume", name) && !isRedrive({ name, topic: cluster.subscriptions.get(name)?.settings.topic });
 
 /**
  * @param {string} subscription
@@ -90,7 +99,7 @@ function MessageList({ selection }) {
       }));
     return (
       CANCELLABLE.includes(stateOf(known)) &&
-      can("subscriptions.consume", subscription) &&
+      mayCancel(subscription) &&
       html`<${Action} style="small danger" form=${() => cancelMessage(subscription, id, onStatus)}>Cancel<//>`
     );
   };

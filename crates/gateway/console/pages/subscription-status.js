@@ -79,7 +79,9 @@ const PARTITION_COLUMNS = [
 export function Status({ subscription }) {
   const history = useHistory({ subscription: subscription.name });
   const { data: partitions = [], error } = usePartitions(subscription.name);
-  const failing = partitions.find((it) => it.last_error && (it.breaker_open_time || it.attempts.length > 0));
+  const failing = partitions.find(
+    (it) => it.last_error && (it.breaker_open_time || it.filter_failed_message_id || it.attempts.length > 0),
+  );
   const rates = { acknowledged_per_second: "Acknowledged", dead_lettered_per_second: "Dead" };
   const cancelled = figure(sum(partitions, field("cancelled_total")), partitions.some((it) => it.unavailable));
   return html`

@@ -35,11 +35,12 @@ const LIMITS = { unsettled: "unsettled messages", dead_letters: "pending dead le
 /** @param {Json} limit a `ReachedLimit` */
 export const describeLimit = ({ name, value }) => `${value ? `${count(value)} ` : ""}${LIMITS[name] ?? name}`;
 
-/** @param {Json | undefined} status a subscription's summary, or its status in a partition */
-export const troubleBadges = ({ unavailable, unavailable_partitions, reached_limit, recently_lost_messages } = {}) => [
-  (unavailable || unavailable_partitions > 0) && badge("unavailable", "bad"),
-  reached_limit && badge("limit reached", "warn"),
-  recently_lost_messages > 0 && badge(`${count(recently_lost_messages)} lost`, "bad"),
+/** @param {Json} [status] a subscription's summary, or its status in a partition */
+export const troubleBadges = (status = {}) => [
+  (status.unavailable || status.unavailable_partitions > 0) && badge("unavailable", "bad"),
+  status.reached_limit && badge("limit reached", "warn"),
+  status.filter_failed_message_id && badge("filter fails", "bad"),
+  status.recently_lost_messages > 0 && badge(`${count(status.recently_lost_messages)} lost`, "bad"),
 ];
 
 /** @param {Subscription} it */

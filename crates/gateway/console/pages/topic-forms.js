@@ -1,16 +1,14 @@
 // The forms that change topics and their messages.
 
 import { RequestError, path, request, update } from "../api/client.js";
-import { count, counted, exactSize, pairLines, parseDuration, parsePairs, parseSize, some } from "../format.js";
+import { count, counted, exactSize, pairLines, parseDuration, parsePairs, parseSize, some, sum } from "../format.js";
 import { announceChange } from "../messages/results.js";
 import { html } from "../preact.js";
 import { href, navigate } from "../router.js";
-import { refresh } from "../state/cluster.js";
-import { retentionFields, retentionOf, shortensRetention } from "./retention-fields.js";
-import {
-  KIND_FIELD, UNHANDLED_CHOICES, compactionFields, compactionOf, compacts, queueFields, queueOf,
-} from "./topic-kinds.js";
-import { unreadWarning } from "./unread.js";
+import { consumersOf, refresh } from "../state/cluster.js";
+import { removalWarning } from "./removal.js";
+import { DEFAULT_KEPT, keptField, keptOf, keptWarning, retentionFields, retentionOf } from "./retention-fields.js";
+import { KIND_FIELD, compactionFields, compactionOf, compacts, queueFields, queueOf } from "./topic-kinds.js";
 
 /** @typedef {import("../state/resources.js").Topic} Topic */
 /** @typedef {import("../ui/dialog.js").Form} Form */
@@ -81,7 +79,7 @@ const onlyFor = (field, applies) => ({
 
 /** @returns {Field[]} */
 function newTopicFields() {
-  const defaults = { partitions: 3, retention: { age: "604800s" }, max_message_bytes: 1024 ** 2 };
+  const defaults = { partitions: 3, max_message_bytes: 1024 ** 2 };
   const [partitions, replicas, age, bytes, messages, largest, labels] = settingFields(defaults);
   return [
     { name: "name", label: "Name", required: true },
@@ -90,10 +88,10 @@ function newTopicFields() {
     onlyFor({ ...partitions, hint: "More would separate a key's messages." }, (kind) => kind === "compacted"),
     onlyFor({ ...partitions, hint: "Can't change later." }, (kind) => kind === "store"),
     replicas,
-    onlyFor(age, (kind) => kind === ""),
+    ...[keptField(`${DEFAULT_KEPT.seconds}s`), age].map((it) => onlyFor(it, (kind) => kind === "")),
     ...[bytes, messages].map((it) => onlyFor(it, (kind) => !compacts(kind))),
     largest,
-    ...queueFields({ unhandled: "keep" }).map((it) => onlyFor(it, (kind) => kind === "queue")),
+    ...queueFields({}).map((it) => onlyFor(it, (kind) => kind === "queue")),
     ...compactionFields({}).map((it) => onlyFor(it, compacts)),
     labels,
   ];
@@ -105,9 +103,22 @@ function newTopicFields() {
  */
 function newTopicOf(values) {
   if (values.kind === "queue") return { ...settingsOf({ ...values, age: "" }), ...queueOf(values) };
-  if (!compacts(values.kind)) return settingsOf(values);
+  if (!compacts(values.kind)) return newPlainTopicOf(values);
   const unlimited = settingsOf({ ...values, age: "", bytes: "", messages: "" });
   return { ...unlimited, ...compactionOf(values), keyed: values.kind === "store" };
+}
+
+/**
+ * Without any retention, the request leaves it to the broker's default, which its operator may have changed.
+ * @param {Record<string, string>} values
+ */
+function newPlainTopicOf(values) {
+  const settings = settingsOf(values);
+  const { age, bytes, messages } = settings.retention;
+  const kept = keptOf(values);
+  if (kept === DEFAULT_KEPT.text && age) return settings;
+  if (kept === DEFAULT_KEPT.text && !values.age && !bytes && !messages) return { ...settings, retention: undefined };
+  return { ...settings, acknowledged_retention: kept };
 }
 
 /** @returns {Form} */
@@ -126,23 +137,32 @@ export const createTopic = () => ({
 function retentionText({ queue, compaction }) {
   if (queue) return "A queue has no retention by age. At its limit on size or count, it refuses publishers.";
   if (compaction) return "A retention limit also removes the last message of a key.";
-  return "A shorter retention deletes messages, also those that a subscription hasn't processed.";
+  return "A limit on age, size or count also deletes messages that a subscription hasn't processed.";
+}
+
+/** @param {string} name of a queue */
+async function unhandledWarning(name) {
+  /** @type {Json[]} */
+  const partitions = (await request(path`topics/${name}`)).topic.partition_status;
+  const jobs = sum(partitions, (it) => it.cleanup?.unhandled?.messages ?? 0);
+  if (jobs > 0) return html`<strong>This deletes ${counted(jobs, "job")} that no subscription takes.</strong>`;
+  return partitions.some((it) => it.unavailable) && html`<strong>The unhandled jobs couldn't be counted.</strong>`;
 }
 
 /**
- * What an edit may remove.
+ * What an edit would delete.
  * @param {Topic} topic
- * @param {Record<string, string>} values
+ * @param {Json} before
+ * @param {Json} after
  */
-function editWarning({ name, settings: { queue, unhandled, compaction, retention } }, values) {
-  if (queue) {
-    const order = UNHANDLED_CHOICES.map(([it]) => it);
-    const removesSooner = order.indexOf(values.unhandled) > order.indexOf(unhandled || "report");
-    return removesSooner && "The stored jobs that no subscription takes will be removed.";
-  }
-  if (!shortensRetention(values, retention)) return undefined;
-  const unread = unreadWarning(name, "The shorter retention may remove unread messages");
-  return compaction ? [html`<div>The shorter retention may remove the current values of keys.</div>`, unread] : unread;
+async function editLoss(topic, before, after) {
+  const { name, settings } = topic;
+  if (settings.queue) return after.unhandled === "drop" && before.unhandled !== "drop" && unhandledWarning(name);
+  const { retention, acknowledged_retention: kept } = after;
+  const isLimited = Object.entries(retention).some(([it, limit]) => limit && limit !== before.retention[it]);
+  const byLimits = isLimited && (await removalWarning({ topic: name, retention }));
+  const byKeptTime = kept && kept !== before.acknowledged_retention && (await keptWarning(topic, kept));
+  return (byLimits || byKeptTime) && [byLimits, byKeptTime];
 }
 
 /**
@@ -153,11 +173,15 @@ export function editTopic(topic) {
   const { name, settings } = topic;
   const { retention, etag, queue, compaction } = settings;
   const common = settingFields(settings);
+  const hasKeptTime = !queue && !compaction;
   const own = [...(queue ? queueFields(settings) : []), ...(compaction ? compactionFields(compaction) : [])];
-  // The labels stay last.
+  // The kept time comes before the limits, and the labels stay last.
   const fields = [...common.slice(0, -1), ...own, ...common.slice(-1)];
-  const allOf = (/** @type {Record<string, string>} */ values) => ({
+  if (hasKeptTime) fields.splice(2, 0, keptField(settings.acknowledged_retention));
+  /** @type {(values: Record<string, string>) => Json} */
+  const allOf = (values) => ({
     ...settingsOf(values, retention),
+    ...(hasKeptTime && { acknowledged_retention: keptOf(values) }),
     ...(queue && queueOf(values)),
     ...(compaction && compactionOf(values)),
   });
@@ -166,27 +190,19 @@ export function editTopic(topic) {
     title: `Edit ${name}`,
     text: retentionText(settings),
     fields,
-    warning: (values) => editWarning(topic, values),
+    loss: async (values) => editLoss(topic, before, allOf(values)),
     confirm: name,
-    confirmsOnlyWarning: true,
     submit: "Save",
-    run: (values) => update(path`topics/${name}`, etag, before, allOf(values)),
+    run(values) {
+      const after = allOf(values);
+      // Writing the limits clears the default kept time, unless the update names it. Only a new limit on age should.
+      const isResized = ["bytes", "messages"].some((it) => after.retention[it] !== before.retention[it]);
+      const namesKept = hasKeptTime && isResized && after.retention.age === before.retention.age;
+      const unchanged = namesKept ? { ...before, acknowledged_retention: null } : before;
+      return update(path`topics/${name}`, etag, unchanged, after);
+    },
   };
 }
-
-/**
- * Keeps a queue's unhandled jobs, or the dead letters of another topic.
- * @param {Topic} topic
- * @returns {Form}
- */
-export const keepUnhandled = ({ name, settings: { queue, etag } }) => ({
-  title: queue ? `Keep the unhandled jobs of ${name}` : `Make ${name} a queue`,
-  text: queue
-    ? "The jobs that no subscription takes then stay, and count towards the queue's limits."
-    : "Messages then stay until they are acknowledged or redriven. At a limit on size or count, new ones are refused.",
-  submit: "Save",
-  run: () => update(path`topics/${name}`, etag, {}, queue ? { unhandled: "keep" } : { queue: true }),
-});
 
 /**
  * @param {Topic} topic
@@ -214,7 +230,8 @@ export const purgeTopic = ({ name }) => ({
   title: `Purge ${name}`,
   text: "This deletes the topic's messages, also those that a subscription hasn't processed. It can't be undone.",
   fields: [{ name: "before", label: "Only messages before", type: "datetime-local", hint: "Empty: all messages." }],
-  warning: () => unreadWarning(name, "Unread messages"),
+  loss: ({ before }) =>
+    removalWarning({ topic: name, before: before ? { time: new Date(before).toISOString() } : { latest: {} } }),
   confirm: name,
   submit: "Purge",
   danger: true,
@@ -229,18 +246,18 @@ export const purgeTopic = ({ name }) => ({
  * @param {Topic} topic
  * @returns {Form}
  */
-export function deleteTopic({ name, messages, subscriptions, groups }) {
-  const stored = messages.mayBeHigher ? "its messages" : `its ${counted(messages.value ?? 0, "message")}`;
+export function deleteTopic(topic) {
+  const { name, groups } = topic;
   const also = (/** @type {string} */ kind, /** @type {boolean} */ isRoute) => {
-    const names = subscriptions.filter((it) => Boolean(it.settings.route) === isRoute).map((it) => it.name);
+    const names = consumersOf(topic).filter((it) => Boolean(it.settings.route) === isRoute).map((it) => it.name);
     return names.length > 0 ? ` Its ${kind} are deleted too: ${some(names, NAMES_MAX)}.` : "";
   };
   const dependents = also("subscriptions", false) + also("routes", true);
   const readers = groups.length > 0 ? ` Consumer groups that read it: ${some(groups.map((it) => it.name))}.` : "";
   return {
     title: `Delete ${name}`,
-    text: `This deletes the topic, ${stored} and any schedules.${dependents} It can't be undone.${readers}`,
-    warning: () => unreadWarning(name, "Unread messages"),
+    text: `This deletes the topic, its messages and any schedules.${dependents} It can't be undone.${readers}`,
+    loss: () => removalWarning({ topic: name }),
     confirm: name,
     submit: "Delete",
     danger: true,

@@ -7,7 +7,6 @@ import { exactDuration } from "../format.js";
 /** @type {[string, string][]} What a queue does with a job that no subscription takes. */
 export const UNHANDLED_CHOICES = [
   ["keep", "keep: report them, and keep them"],
-  ["report", "report: report them, then remove them"],
   ["drop", "drop: remove them without a report"],
 ];
 
@@ -16,7 +15,7 @@ export const KIND_FIELD = {
   name: "kind",
   label: "Kind",
   options: [
-    ["", "Topic: keeps messages for its retention"],
+    ["", "Topic: keeps messages for a week, and until processed"],
     ["queue", "Queue: keeps jobs until acknowledged"],
     ["compacted", "Compacted: keeps each key's last message"],
     ["store", "Store: gets and puts values by key"],
@@ -34,7 +33,7 @@ export function queueFields({ acknowledged_retention, unhandled }) {
   return [
     {
       name: "acknowledged",
-      label: "Retention if acknowledged",
+      label: "Keep finished jobs for",
       value: exactDuration(acknowledged_retention),
       half: true,
       hint: "Empty: `1h`.",
@@ -42,9 +41,9 @@ export function queueFields({ acknowledged_retention, unhandled }) {
     {
       name: "unhandled",
       label: "Unhandled jobs",
-      value: unhandled || "report",
+      value: unhandled || "keep",
       options: UNHANDLED_CHOICES,
-      hint: "Jobs that no subscription takes. Kept ones count towards the limits. `report` removes them after a day.",
+      hint: "Jobs that no subscription takes. Kept ones count towards the limits.",
     },
   ];
 }

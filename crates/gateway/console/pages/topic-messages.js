@@ -1,13 +1,12 @@
 // A topic's messages, the newest first, with search and a live tail. The search is part of the address.
 
-import { request } from "../api/client.js";
-import { NONE, count, counted, time } from "../format.js";
+import { NONE, time } from "../format.js";
 import { bytesOf } from "../messages/binary.js";
 import { useDecoding } from "../messages/decoding.js";
 import { unescaped } from "../messages/json.js";
 import { preview } from "../messages/payload.js";
 import { ScanStatus, emptyText, useScan } from "../messages/results.js";
-import { html, useEffect, useState } from "../preact.js";
+import { html, useState } from "../preact.js";
 import { address, href, setQuery } from "../router.js";
 import { Card } from "../ui/parts.js";
 import { Table } from "../ui/table.js";
@@ -43,23 +42,6 @@ export function containing(text) {
     const data = it.data ?? new TextDecoder().decode(bytesOf(it));
     return [data, it.ordering_key, ...Object.values(it.attributes)].some((one) => has(one) || has(unescaped(one)));
   };
-}
-
-/**
- * A search counts a failed evaluation as no match, so this tests the filter on the newest messages.
- * @param {{topic: string, filter: string}} props
- */
-function FilterFailures({ topic, filter }) {
-  const [test, setTest] = useState(/** @type {Json | undefined} */ (undefined));
-  useEffect(() => {
-    // The search itself reports an invalid filter and unavailable partitions.
-    request("filters:test", { body: { topic, filter } }).then(setTest, () => {});
-  }, []);
-  if (!test?.failed) return null;
-  return html`
-    <p class="notice warn">
-      <strong>The filter fails for ${count(test.failed)} of the newest ${counted(test.tested, "message")}:</strong>
-      ${" "}${test.failure.error}</p>`;
 }
 
 /** @param {{topic: import("../state/resources.js").Topic}} props */
@@ -113,8 +95,6 @@ export function TopicMessages({ topic }) {
         ${!before && html`<button type="button" class="live" aria-pressed=${isLive}
           onClick=${() => setQuery({ live: isLive ? "" : "1" })}>Live</button>`}
       </form>
-      ${filter && scan.messages.length === 0 &&
-        html`<${FilterFailures} key="${searches} ${filter}" topic=${topic.name} filter=${filter} />`}
       <${Table} columns=${COLUMNS} rows=${scan.messages} rowKey=${messageKey} empty=${emptyText(scan, isSearch
         ? "No message matches." : "The topic has no messages.")} />
       <${ScanStatus} scan=${scan} />

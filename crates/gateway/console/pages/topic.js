@@ -7,7 +7,7 @@ import {
 import { html } from "../preact.js";
 import { href } from "../router.js";
 import { can, canAny } from "../state/caller.js";
-import { cluster, consumersOf } from "../state/cluster.js";
+import { cluster, consumersOf, isDeadLetterTopic } from "../state/cluster.js";
 import { describe } from "../state/figures.js";
 import { useHistory } from "../state/history.js";
 import { Charts } from "../ui/chart.js";
@@ -64,23 +64,21 @@ export function TopicPage({ name, tab = "" }) {
   ];
   return html`
     <${Header} title=${name} parent=${["Topics", href("topics")]} about=${about}>
-      ${topic.deadLetterSources.length > 0 &&
-        html`<a class="button" href=${href("dead-letters", name)}>Dead letters</a>`}
+      ${isDeadLetterTopic(topic) && html`<a class="button" href=${href("dead-letters", name)}>Dead letters</a>`}
       ${canAny("subscriptions.create") && can("topics.read", name) &&
         html`<${Action} form=${() => createSubscription(name)}>Create subscription<//>`}
       ${can("topics.publish", name) && (isStore(topic)
         ? html`<${Action} style="primary" form=${() => putForm(name)}>Put value<//>`
         : html`<${Action} style="primary" form=${() => publishMessage(topic)}>Publish<//>`)}
     <//>
-    ${(topic.settings.queue || topic.deadLetterSources.length > 0) &&
-      html`<${JobNotices} key=${name} topic=${topic} />`}
+    ${topic.settings.queue && html`<${JobNotices} key=${name} topic=${topic} />`}
     <${Tiles} tiles=${tiles} />
     <${Tabs} tabs=${tabs} current=${current} path=${["topics", name]} />
     <${views[current]} topic=${topic} />`;
 }
 
 /**
- * The notices of a queue or a dead-letter topic: its unhandled messages, and an oldest job that holds it up.
+ * The notices of a queue: its unhandled jobs, and an oldest job that holds it up.
  * @param {{topic: Topic}} props
  */
 function JobNotices({ topic }) {
@@ -94,37 +92,15 @@ function JobNotices({ topic }) {
 }
 
 /**
- * The unhandled messages of all partitions, and the command that gets them back.
+ * The unhandled jobs of all partitions, and the command that gets them.
  * @param {Topic} topic
  * @param {Json[]} statuses the partitions' `cleanup`
  */
 function unhandledNotice({ name, settings }, statuses) {
-  const parts = statuses.map((it) => it.unhandled).filter(Boolean);
-  if (!parts.some((it) => it.reported)) return undefined;
-  const stored = sum(parts, (it) => it.messages);
-  const removed = sum(parts, (it) => it.removed_messages);
-  const [removalTime] = parts.flatMap((it) => it.removal_time ?? []).sort();
-  const noun = settings.queue ? "unhandled job" : "unhandled dead letter";
-  const text = unhandledText({ messages: stored, removed_messages: removed, removal_time: removalTime }, noun);
-  const getBack = settings.queue
-    ? `\`quorate subscription create NAME --topic ${name} --from unhandled\` gets the stored jobs.`
-    : `Retention removes them within a day. \`quorate dlq redrive ${name}\` delivers them again.`;
-  const keep = `\`quorate topic update ${name} ${settings.queue ? "--unhandled keep" : "--queue"}\` keeps later ones.`;
-  const abandoned = sum(parts, (it) => it.abandoned_messages ?? 0);
-  const seek = "`quorate subscription seek NAME --to earliest` delivers the unfinished jobs of a deleted subscription.";
-  const remedies = [stored > abandoned && getBack, abandoned > 0 && seek, settings.unhandled !== "keep" && keep];
-  return { text, remedy: remedies.filter(Boolean).join(" ") };
-}
-
-/**
- * @param {Json} status an `UnhandledStatus`
- * @param {string} noun in the singular
- */
-function unhandledText({ messages, removed_messages: removed, removal_time: removalTime }, noun) {
-  const until = removalTime ? `, kept until ${time(removalTime)}` : "";
-  return [messages > 0 && `${counted(messages, noun)}${until}`, removed > 0 && `${counted(removed, noun)} removed`]
-    .filter(Boolean)
-    .join("; ");
+  const jobs = sum(statuses, (it) => it.unhandled?.messages ?? 0);
+  if (jobs === 0 || settings.unhandled === "drop") return undefined;
+  const remedy = `They stay until a subscription takes them: \`quorate subscription create NAME --topic ${name}\`.`;
+  return { text: counted(jobs, "unhandled job"), remedy };
 }
 
 /**
@@ -182,7 +158,7 @@ function cleanupCell({ cleanup }) {
     rewrite(),
     why && html`<div>${why}${name} (for ${duration(secondsOf(cleanup.blocked_for) ?? 0)})</div>`,
     oldestJobText(cleanup) && html`<div>${oldestJobText(cleanup)}</div>`,
-    cleanup.unhandled && html`<div>${unhandledText(cleanup.unhandled, "unhandled message")}</div>`,
+    cleanup.unhandled?.messages > 0 && html`<div>${counted(cleanup.unhandled.messages, "unhandled job")}</div>`,
     offsets.length > 0 && html`<div class="quiet">${offsets.join(", ")}</div>`,
   ];
   return parts.some(Boolean) ? parts : NONE;
@@ -274,8 +250,8 @@ function cleanupRows(topic) {
   const { queue, acknowledged_retention: acknowledged, unhandled, compaction } = topic.settings;
   const notStarted = html`not started: run <code>quorate topic compact ${topic.name}</code>`;
   return [
-    queue && ["Queue", "keeps each message until it is acknowledged; refuses publishers at a limit"],
-    acknowledged !== undefined && ["Retention if acknowledged", exactDuration(acknowledged)],
+    queue && ["Queue", "keeps each job until it is handled; refuses publishers at a limit"],
+    queue && ["Keep finished jobs for", exactDuration(acknowledged) || "1h"],
     unhandled && ["Unhandled jobs", UNHANDLED_CHOICES.find(([it]) => it === unhandled)?.[1] ?? unhandled],
     isStore(topic) && ["Key-value store", "yes"],
     compaction && ["Compaction", compaction.started ? "keeps the last message of each key" : notStarted],
@@ -295,9 +271,11 @@ const localRetentionRows = ({ age, bytes }) => [
 function Settings({ topic }) {
   const { name, settings } = topic;
   const { age, bytes, messages } = settings.retention ?? {};
+  const kept = settings.acknowledged_retention;
   const rows = [
     ["Partitions", count(settings.partitions)],
     ["Replicas", count(settings.replication_factor)],
+    ...(kept && !settings.queue ? [["Keep messages for", `${exactDuration(kept)}, and until they are processed`]] : []),
     ["Retention by age", exactDuration(age) || "no limit"],
     ["Retention by size", bytes === undefined ? "no limit" : `${exactSize(bytes)} per partition`],
     ["Retention by count", messages === undefined ? "no limit" : `${count(messages)} per partition`],

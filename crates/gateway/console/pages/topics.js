@@ -3,7 +3,7 @@
 import { duration, rate, size } from "../format.js";
 import { html } from "../preact.js";
 import { canAny } from "../state/caller.js";
-import { cluster, consumersOf, unlistedGroups } from "../state/cluster.js";
+import { cluster, consumersOf, isDeadLetterTopic, unlistedGroups } from "../state/cluster.js";
 import { highest, total } from "../state/figures.js";
 import { Action } from "../ui/dialog.js";
 import { Card, Header, badge, link } from "../ui/parts.js";
@@ -31,7 +31,7 @@ export const isStore = ({ settings }) => Boolean(settings.keyed && settings.comp
 /** @param {Topic} topic */
 export const topicBadges = (topic) => [
   topic.unavailablePartitions > 0 && badge("unavailable", "bad"),
-  topic.deadLetterSources.length > 0 && badge("dead letters"),
+  isDeadLetterTopic(topic) && badge("dead letters"),
   topic.settings.queue && badge("queue"),
   isStore(topic) ? badge("store") : topic.settings.keyed && badge("keyed"),
   !isStore(topic) && topic.settings.compaction?.started && badge("compacted"),

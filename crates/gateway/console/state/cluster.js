@@ -152,7 +152,14 @@ export function deadLettersIn(topic) {
   return progress ? progress.backlog : topic.messages;
 }
 
-export const deadLetterTopics = () => [...cluster.topics.values()].filter((it) => it.deadLetterSources.length > 0);
+/**
+ * Whether a topic gets dead letters, or has got some from a subscription that no longer names it.
+ * @param {Topic} topic
+ */
+export const isDeadLetterTopic = (topic) =>
+  topic.deadLetterSources.length > 0 || topic.subscriptions.some((it) => isRedrive(it.settings));
+
+export const deadLetterTopics = () => [...cluster.topics.values()].filter(isDeadLetterTopic);
 
 /** @param {string} name of a schema */
 export const topicsWithSchema = (name) =>

@@ -1,8 +1,8 @@
 // Forms in a modal dialog. Every change that the console makes goes through one.
 
 import { withoutReordering } from "../format.js";
-import { html, useLayoutEffect, useMemo, useRef, useState } from "../preact.js";
-import { refresh } from "../state/cluster.js";
+import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "../preact.js";
+import { cluster, refresh } from "../state/cluster.js";
 import { ErrorBox, withCode } from "./parts.js";
 
 /**
@@ -32,13 +32,23 @@ import { ErrorBox, withCode } from "./parts.js";
  * @property {string} [confirm] a name that the user must type
  * @property {(values: Record<string, string>) => View} [warning] what the change would destroy
  * @property {boolean} [confirmsOnlyWarning] `confirm` applies only while there is a warning
+ * @property {(values: Record<string, string>) => Promise<View>} [loss] a warning that needs a count from the broker.
+ *   `confirm` applies only while there is one. It fails for invalid values
  * @property {(values: Record<string, string>) => Promise<View>} [check] a dry run, after which the form stays open
  * @property {string} [checkLabel] default: Check
  * @property {(error: Error) => string | undefined} [fieldOf] the name of the field beneath which an error is shown
  * @property {(values: Record<string, string>, task: Task) => Promise<View | void>} run its result stays on the screen
  */
 
-/** @typedef {{report: (progress: View) => void, signal: AbortSignal}} Task The signal aborts when the dialog closes. */
+/**
+ * @typedef {object} Task
+ * @property {(progress: View) => void} report
+ * @property {AbortSignal} signal aborts when the dialog closes
+ * @property {boolean} isConfirmed whether the user has typed the name
+ */
+
+/** How long the fields must stay unchanged before a loss is counted. */
+const TYPING_PAUSE_MS = 200;
 
 /** @type {(form: Form | undefined) => void} */
 let setForm = () => {};
@@ -82,15 +92,33 @@ function Input({ field, value, error, onInput }) {
 }
 
 /**
- * A busy backlog is 0 now and then, so a warning stays until a field changes.
+ * Counts a form's loss after each change of a field and each refresh of the cluster, and on demand. A busy backlog is 0
+ * now and then, so a warning stays until a field changes.
  * @param {Form} form
  * @param {Record<string, string>} values
+ * @returns {[warning: View, recount: () => Promise<View>]}
  */
-function useWarning(form, values) {
+function useLoss(form, values) {
   const inputs = (form.fields ?? []).map((it) => values[it.name]);
-  const last = useMemo(() => /** @type {{warning?: View}} */ ({}), inputs);
-  last.warning = form.warning?.(values) || last.warning;
-  return last.warning;
+  const last = useMemo(() => /** @type {{warning?: View, isCounting?: boolean}} */ ({}), inputs);
+  const [, redraw] = useState({});
+  const recount = async () => {
+    last.isCounting = true;
+    try {
+      last.warning = (await form.loss?.(values)) || last.warning;
+    } finally {
+      last.isCounting = false;
+    }
+    redraw({});
+    return last.warning;
+  };
+  useEffect(() => {
+    if (!form.loss || last.isCounting) return undefined;
+    // Submitting the form reports invalid values.
+    const timer = setTimeout(() => recount().catch(() => {}), TYPING_PAUSE_MS);
+    return () => clearTimeout(timer);
+  }, [last, cluster.updatedAt]);
+  return [last.warning, recount];
 }
 
 /** @param {{form: Form}} props */
@@ -115,17 +143,23 @@ function Dialog({ form }) {
     abort.abort();
     setForm(undefined);
   };
-  const warning = useWarning(form, values);
-  const asksName = Boolean(confirm && (warning || !form.confirmsOnlyWarning));
-  const isConfirmed = !asksName || withoutReordering(values.confirm ?? "") === withoutReordering(confirm);
+  const [loss, recount] = useLoss(form, values);
+  const warning = form.warning?.(values) || loss;
+  const asksName = Boolean(confirm && (warning || !(form.confirmsOnlyWarning || form.loss)));
+  const isConfirmed = Boolean(confirm) && withoutReordering(values.confirm ?? "") === withoutReordering(confirm);
+  const maySubmit = isConfirmed || !asksName;
   const onSubmit = async (/** @type {Event} */ event) => {
     event.preventDefault();
-    if (state.isBusy || !isConfirmed) return;
+    if (state.isBusy || !maySubmit) return;
     setState({ isBusy: true });
     try {
+      // Messages may have arrived since the last count.
+      if (form.loss && !isConfirmed && (await recount())) return setState({});
+      if (abort.signal.aborted) return;
       const output = await form.run(values, {
         report: (progress) => setState({ isBusy: true, output: progress }),
         signal: abort.signal,
+        isConfirmed,
       });
       refresh();
       if (output) setState({ isDone: true, output });
@@ -180,7 +214,7 @@ function Dialog({ form }) {
           ${
             !state.isDone &&
             html`
-            <button class="primary ${(form.danger || warning) && "danger"}" disabled=${!isConfirmed}
+            <button class="primary ${(form.danger || warning) && "danger"}" disabled=${!maySubmit}
               aria-busy=${state.isBusy}>${form.submit}</button>`
           }
         </footer>

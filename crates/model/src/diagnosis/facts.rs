@@ -59,6 +59,9 @@ pub struct Facts {
     pub uncompacted_bytes: BTreeMap<String, u64>,
     /// For each topic, the Kafka settings that don't have Kafka's meaning, with the reason.
     pub ineffective_settings: BTreeMap<String, BTreeMap<String, String>>,
+    /// The topics whose retention changes at the next feature level, each with whether it loses its limit on age. The
+    /// others lose their kept time.
+    pub converting_topics: BTreeMap<String, bool>,
     /// The topics that enforce a schema which was deleted.
     pub deleted_schemas: Vec<String>,
     /// The subscriptions, routes and schedules that lack an owner although the cluster enforces access control. An

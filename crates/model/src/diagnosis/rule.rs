@@ -143,6 +143,8 @@ rules! {
     NotCompacted = "not_compacted", Warning, None;
     /// A topic has Kafka settings that don't have Kafka's meaning.
     SettingIneffective = "setting_ineffective", Notice, None;
+    /// The end of an upgrade will change a topic's retention.
+    RetentionWillChange = "retention_will_change", Notice, None;
     /// A topic refuses all messages, because its schema was deleted.
     SchemaDeleted = "schema_deleted", Warning, Some("QuorateSchemaDeleted");
     /// A schedule can't publish.

@@ -126,6 +126,7 @@ fn provoke(rule: Rule) -> Option<Facts> {
         Rule::TierDamaged => with(|it| it.tiers.push(TierFacts { damage: vec![name()], ..Default::default() })),
         Rule::NotCompacted => with(|it| it.uncompacted_bytes.insert(name(), 1 << 30)),
         Rule::SettingIneffective => with(|it| it.ineffective_settings.insert(name(), [(name(), name())].into())),
+        Rule::RetentionWillChange => with(|it| it.converting_topics.insert(name(), true)),
         Rule::TimeZonesDiffer => {
             with(|it| it.time_zone_versions.extend([(NODE, "2026f".to_owned()), (NodeId::new(2), "2027a".to_owned())]))
         }

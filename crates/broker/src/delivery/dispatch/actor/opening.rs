@@ -18,12 +18,10 @@ use super::gathering::AckBatching;
 use super::proposing::{SettlementGuard, propose};
 use super::sessions::Sessions;
 use super::{Actor, DispatchLoop, End, seeks};
-use crate::delivery::dispatch::beginning::begin_with_unhandled;
 use crate::delivery::dispatch::filtering::Filtering;
 use crate::delivery::dispatch::records::Records;
 use crate::platform::limits::{CLOCK_SYNC_TIMEOUT, TIME_POLL};
 use crate::platform::metrics::deliveries::Latencies;
-use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
 
 /// The fields of a new [`DispatchLoop`] that depend on the cluster map or on the replicated state.
@@ -51,7 +49,7 @@ impl DispatchLoop {
         let leadership = actor.group.watch_leadership();
         let progress = actor.group.progress();
 
-        begin_subscription(&actor.cluster, &actor.group, &actor.partition, actor.subscription, actor.start).await?;
+        begin_subscription(&actor.cluster, &actor.group, actor.subscription, actor.start).await?;
         wait_for_agreed_time(&actor.cluster).await;
         if !leadership.borrow().is_self || leadership.borrow().term != actor.siblings.term {
             return Err(End::NotLeading);
@@ -185,12 +183,9 @@ impl InitialState {
 async fn begin_subscription(
     cluster: &Cluster,
     group: &RaftGroup,
-    partition: &Partition,
     subscription: SubscriptionId,
     start: Offset,
 ) -> Result<(), End> {
-    begin_with_unhandled(cluster, group, &partition.label(), subscription).await.map_err(|_| End::NoQuorum)?;
-
     // A late ack must not give a deleted subscription a new state, in which all its messages would be unsettled.
     if cluster.map.current().has_ended(subscription) {
         return Err(End::Deleted);
