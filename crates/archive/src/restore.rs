@@ -288,6 +288,7 @@ impl Restorer<'_> {
         let paused = self.options.paused;
         let (newest, now_ms) = target.map().await?;
         report.not_restored.extend(originals.iter().filter_map(|it| risks::dropped_schema(it, &newest)));
+        report.not_restored.extend(originals.iter().filter_map(|it| risks::dropped_kept_time(it, &newest)));
 
         each(complete.iter().map(|(_, copy)| catalog::restart_clocks(target, &newest, copy, now_ms))).await?;
         each(complete.iter().map(|(_, copy)| target.fence(copy))).await?;

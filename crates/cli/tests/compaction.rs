@@ -80,7 +80,7 @@ fn a_topic_with_kafkas_cleanup_policy_compact_is_compacted_automatically() {
 #[test]
 fn combining_compaction_with_a_retention_limit_gives_a_warning_or_needs_both_flags() {
     let cluster = Cluster::start(1);
-    cluster.line("topic create ordinary").ok();
+    cluster.line("topic create ordinary --retention 7d").ok();
     let warning = cluster.line("topic update ordinary --compact").ok().err;
     assert!(warning.contains("still deleted after 7d"), "{warning}");
     cluster.line("topic create t --compact").ok();

@@ -45,7 +45,7 @@ fn names_settings_and_the_partitioner_survive_a_restore_and_a_mirror() {
     first.line("pub _schemas two --key k").ok();
     assert!(first.line("topic get _schemas").ok().text().contains("kafka        cleanup.policy=compact"));
 
-    let murmur2 = json!(["murmur2", null, {"age": "7days"}]);
+    let murmur2 = json!(["murmur2", null, {}]);
     let compact = json!([null, {"cleanup.policy": "compact"}, {}]);
     shell(&first, directory, "quorate backup create b; quorate restore b --topic 9lives --as 2nd");
     shell(&first, directory, "quorate restore b --topic _schemas --as _copy");
@@ -57,7 +57,7 @@ fn names_settings_and_the_partitioner_survive_a_restore_and_a_mirror() {
     eventually("the partitioner is mirrored", || is_mirrored("9lives", &murmur2));
     eventually("the settings are mirrored", || is_mirrored("_schemas", &compact));
     set(&first, "_schemas", "cleanup.policy", "delete");
-    let deleting = json!([null, {"cleanup.policy": "delete"}, {"age": "7days"}]);
+    let deleting = json!([null, {"cleanup.policy": "delete"}, {}]);
     eventually("the change is mirrored", || is_mirrored("_schemas", &deleting));
 
     let file = "[[topic]]\nname = \"9lives\"\n";

@@ -18,6 +18,7 @@ mod continued;
 mod controls;
 mod dead_letters;
 mod deduplication_window;
+mod default_retention;
 mod delivery;
 mod dev_options;
 mod diagnose;

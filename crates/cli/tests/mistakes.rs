@@ -22,7 +22,8 @@ fn a_retention_of_zero_is_refused_and_an_update_says_what_changed() {
     let file = "printf '[[topic]]\\nname = \"jobs\"\\nretention_bytes = 0' | quorate apply -f -";
     let refused = typed(&cluster, cluster.user().home(), file);
     assert!(refused.code != Some(0) && refused.err.contains("message purge"), "{}", refused.err);
-    assert!(cluster.line("topic update jobs --retention 9d").ok().text().ends_with("\n  retention: 7d -> 9d\n"));
+    let changes = cluster.line("topic update jobs --retention 9d").ok().text();
+    assert!(changes.ends_with("\n  retention: forever -> 9d\n  retention_acknowledged: 7d -> forever\n"), "{changes}");
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod nodes;
 use expected::Source;
 use nodes::{FOUNDERS, Nodes};
 use quorate_model::FEATURE_LEVEL;
+use serde_json::json;
 
 /// Defines tests that call the functions of the same names for one release.
 macro_rules! tests {
@@ -44,7 +45,7 @@ releases! {
     v0_2 = "0.2.0" [the_backup_is_restored];
     v0_3 = "0.3.0" [the_backup_is_restored];
     v0_4 = "0.4.0" [the_backup_is_restored, a_hold_is_refused, a_lost_node_is_replaced];
-    v0_5 = "0.5.0" [the_backup_is_restored];
+    v0_5 = "0.5.0" [the_backup_is_restored, topics_gain_the_kept_time_and_no_job_goes];
 }
 
 fn all_nodes_start(release: &'static str) {
@@ -123,6 +124,42 @@ fn the_backup_is_restored(release: &'static str) {
     nodes.wait_healthy();
     expected::compare(&nodes, Source::Backup);
     accepts_writes(&nodes);
+}
+
+/// The fixture's topics keep everything, so this creates those with the former default while the upgrade is held.
+fn topics_gain_the_kept_time_and_no_job_goes(release: &'static str) {
+    let mut nodes = Nodes::unpack(release);
+    nodes.start_holding_upgrade();
+    nodes.wait_healthy();
+    let times = |topic: &str| {
+        let topic = nodes.line(&format!("topic get {topic} -o json")).ok().object();
+        json!([topic["retention"], topic["acknowledged_retention"]])
+    };
+    for line in ["create plain", "create compacted", "update compacted --compact", "create chosen --retention 7d"] {
+        nodes.line(&format!("topic {line}")).ok();
+    }
+    let week = json!([{ "age": "7days" }, null]);
+    assert_eq!(times("plain"), week);
+    nodes.line("backup create held --topic plain").ok();
+    let notices = nodes.line("diagnose --watch 1s").err;
+    assert!(notices.contains("topic plain keeps messages beyond 7 days"), "{notices}");
+    assert!(!notices.contains("topic chosen keeps"), "{notices}");
+
+    nodes.line("cluster finish-upgrade").ok();
+    is_upgraded(&nodes);
+    nodes.line("restore held --topic plain --as restored").ok();
+    assert_eq!(["plain", "restored"].map(times), [json!([{}, "7d"]), json!([{}, "7d"])]);
+    assert_eq!(["chosen", "compacted", "a.orders"].map(times), [week, json!([{}, null]), json!([{}, null])]);
+
+    // 0.5.0 had announced the removal of two jobs in each queue. One was abandoned, and no filter took the other.
+    for queue in ["a.reported", "b.reported", "a.kept", "b.kept"] {
+        crate::support::eventually("both jobs count as unhandled", || {
+            let topic = nodes.line(&format!("topic get {queue} -o json")).ok().object();
+            (topic["partition_status"][0]["cleanup"]["unhandled"]["messages"] == 2).then_some(())
+        });
+        let stored = nodes.line(&format!("read {queue} --from earliest --exit -o raw")).ok().text();
+        assert_eq!(stored, "handled\nabandoned\nother\n", "{queue}");
+    }
 }
 
 /// Uses an old subscription, and a new queue, which most releases didn't have.

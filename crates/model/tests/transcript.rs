@@ -404,7 +404,7 @@ fn topic_text(topic: &TopicState) -> String {
         topic.name,
         topic.etag,
         topic.max_message_bytes,
-        topic.retention.age_ms.unwrap_or_default(),
+        topic.retention.age_ms.unwrap_or(quorate_model::meta::kept_time::KEPT_MS_DEFAULT),
         topic.labels
     );
     for (partition, state) in topic.partition_ids() {

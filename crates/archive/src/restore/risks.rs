@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use quorate_model::meta::catalog::Kind;
 use quorate_model::meta::owned::OwnedResource;
+use quorate_model::period::Period;
 use quorate_model::{ClusterMap, TopicId};
 
 use super::Restorer;
 use crate::access::AccessSummary;
 use crate::cluster::groups;
 use crate::original::Original;
-use crate::settings::{binding, replication_factor};
+use crate::settings::{binding, replication_factor, settings_of_copy};
 use crate::{Result, senders};
 
 /// The most topics or subscriptions that a warning lists by name.
@@ -131,6 +132,18 @@ pub(super) fn dropped_schema(original: &Original, target: &ClusterMap) -> Option
         "this cluster lacks it, so create it with `quorate schema put` before you attach it to"
     };
     Some(format!("the schema {} of the original; {remedy} {}", schema.name, original.name))
+}
+
+/// Describes the kept time of the original, if its copy doesn't get it.
+pub(super) fn dropped_kept_time(original: &Original, target: &ClusterMap) -> Option<String> {
+    let kept_ms = original.map.cleanup(original.topic.id).acknowledged_ms?;
+    settings_of_copy(original, target).cleanup.acknowledged_ms.is_none().then(|| {
+        format!(
+            "the retention of acknowledged messages of {}, {}: it would remove messages that the original keeps",
+            original.name,
+            Period(kept_ms)
+        )
+    })
 }
 
 /// Warns of the schedules and push subscriptions that will start when these topics are opened.

@@ -2,7 +2,6 @@
 
 pub(crate) mod api;
 pub(crate) mod convert;
-mod deleted_subscriptions;
-mod new_records;
+mod defaults;
 pub(crate) mod options;
-mod partition_steps;
+mod queue_change;

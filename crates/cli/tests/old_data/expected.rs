@@ -38,6 +38,9 @@ pub(super) fn compare(nodes: &Nodes, source: Source) {
 
     for Check { command, mut rows, .. } in checks {
         let mut printed = nodes.line(&format!("{command} -o json")).ok().objects();
+        // A queue's `report` now means `keep`, and the broker creates the subscriptions that hold dead letters.
+        rows.iter_mut().filter(|row| row["unhandled"] == "report").for_each(|row| row["unhandled"] = "keep".into());
+        printed.retain(|row| !row["name"].as_str().is_some_and(quorate_model::access::is_redrive));
         if source == Source::Backup {
             // No backup has the audit log.
             for rows in [&mut rows, &mut printed] {

@@ -102,6 +102,14 @@ impl Nodes {
         }
     }
 
+    pub(super) fn start_holding_upgrade(&mut self) {
+        for node in FOUNDERS {
+            let mut server = self.founder(node);
+            server.arg("--set=cluster.hold_upgrade=true");
+            self.spawn(node, server);
+        }
+    }
+
     /// Starts founders together with a further setting, and waits until all have exited.
     pub(super) fn run_to_their_end(&self, founders: &[usize], setting: &str) -> Vec<CommandOutput> {
         let start = |node: &usize| self.founder(*node).args(["--set", setting]).spawn().expect("quorate starts");

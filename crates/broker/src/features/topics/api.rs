@@ -7,6 +7,7 @@ use quorate_model::limits::{DEDUPLICATION_MS, REPLICATION_FACTOR_DEFAULT};
 use quorate_model::meta::cleanup::Cleanup;
 use quorate_model::meta::deduplication::TopicCommand;
 use quorate_model::meta::kafka_settings::KafkaSettings;
+use quorate_model::meta::kept_time::has_former_default;
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::{
     Executed, MetaCommand, MetaReply, NewTopic, Reason, Retention, TopicChange, TopicName, TopicSettings, TopicState,
@@ -15,6 +16,7 @@ use quorate_proto::internal::{GetOffsetsRequest, GetOffsetsResponse};
 use quorate_proto::v1;
 
 use super::convert::{max_message_bytes, new_cleanup, partitioner, to_wire, window_ms, with_compaction};
+use super::defaults::{limits_after, mark_as_chosen};
 use crate::features::topics;
 use crate::features::transactions::api::pending::check_deletable;
 use crate::log::convert;
@@ -71,31 +73,6 @@ impl Session {
         let _ = soon.limit(map.wait_for(|map| map.id.is_some())).await;
     }
 
-    /// The retention of a topic that sets none.
-    #[must_use]
-    pub fn default_retention(&self, is_keyed: bool) -> Retention {
-        // A keyed topic keeps everything, because an event stream that has lost its first events would replay to a
-        // wrong state.
-        if is_keyed { Retention::UNLIMITED } else { self.broker.default_retention }
-    }
-
-    /// The retention of a new topic, with the cluster's defaults.
-    fn new_retention(&self, topic: &v1::Topic) -> Result<Retention, ApiError> {
-        let mut default = self.default_retention(topic.keyed || topic.compaction.is_some());
-        if topic.queue {
-            default.age_ms = None;
-        }
-        let mut retention = topic.retention.map_or(Ok(default), topics::convert::retention)?;
-        for limit in &topic.default_limits {
-            match limit.as_str() {
-                "age" => retention.age_ms = default.age_ms,
-                "bytes" => retention.bytes = default.bytes,
-                _ => return Err(ApiError::invalid(Reason::InvalidArgument, "default_limits", limit, "age or bytes")),
-            }
-        }
-        Ok(retention)
-    }
-
     /// Checks a topic that is to be created, and fills in the defaults.
     pub(super) async fn new_topic(
         &self,
@@ -122,6 +99,27 @@ impl Session {
         })
     }
 
+    /// Checks the fields of a new topic that are stored as Kafka settings.
+    async fn new_kafka_settings(&self, topic: &v1::Topic) -> Result<KafkaSettings, ApiError> {
+        let retention = self.new_retention(topic)?;
+        let kafka = with_compaction(&KafkaSettings::default(), topic.compaction, retention != Retention::UNLIMITED)?;
+        let kafka = topics::convert::with_local_retention(kafka, topic.local_retention, topic.keyed)?;
+        let mut kafka = topics::convert::with_given_settings(kafka, topic)?;
+
+        let names_age = topic.retention.is_some() && !topic.default_limits.iter().any(|limit| limit == "age");
+        if names_age || self.broker.is_retention_age_set {
+            mark_as_chosen(retention, topic.keyed, &mut kafka);
+        }
+        if topic.local_retention.is_some() {
+            let mut limits = retention;
+            if self.default_kept_ms().is_some() && has_former_default(retention, topic.keyed, &kafka) {
+                limits.age_ms = limits.age_ms.max(topics::convert::acknowledged_ms(topic)?);
+            }
+            self.check_local_retention(&kafka, limits).await?;
+        }
+        Ok(kafka)
+    }
+
     async fn handle_create_topic(
         &self,
         request: v1::CreateTopicRequest,
@@ -132,13 +130,7 @@ impl Session {
         let create = if topic.keyed { TopicCommand::CreateKeyed } else { TopicCommand::Create };
         let window_ms = window_ms(&topic)?;
         let cleanup = new_cleanup(&topic)?;
-        let is_limited = self.new_retention(&topic)? != Retention::UNLIMITED;
-        let kafka = with_compaction(&KafkaSettings::default(), topic.compaction, is_limited)?;
-        let kafka = topics::convert::with_local_retention(kafka, topic.local_retention, topic.keyed)?;
-        let kafka = topics::convert::with_given_settings(kafka, &topic)?;
-        if topic.local_retention.is_some() {
-            self.check_local_retention(&kafka, self.new_retention(&topic)?).await?;
-        }
+        let kafka = self.new_kafka_settings(&topic).await?;
         let options = TopicOptions {
             window_ms: Some(window_ms).filter(|ms| *ms != DEDUPLICATION_MS),
             partitioner: partitioner(&topic)?.unwrap_or_default(),
@@ -165,10 +157,13 @@ impl Session {
             warnings.push(format!("the topic exists, but has no leader yet in partitions {leaderless:?}"));
         }
         // The reply may be ahead of this node's map.
-        let map = self.cluster.map.current();
-        let cleanup = cleanup.unwrap_or_default();
-        let settings =
-            TopicSettings { deduplication_window_ms: window_ms, kafka, cleanup, ..map.topic_settings(&created) };
+        let reached = self.cluster.map.reaching(created.etag, deadline.within(MAP_CATCH_UP)).await;
+        let map = reached.unwrap_or_else(|| self.cluster.map.current());
+        let mut settings = map.topic_settings(&created);
+        if map.topic_by_id(created.id).is_none() {
+            let cleanup = cleanup.unwrap_or_default();
+            settings = TopicSettings { deduplication_window_ms: window_ms, kafka, cleanup, ..settings };
+        }
         Ok(v1::CreateTopicResponse { topic: Some(to_wire(&created, settings, &map)), warnings })
     }
 
@@ -229,7 +224,8 @@ impl Session {
         // Queue and compaction settings are changed relative to the present ones.
         let map = self.cluster.fresh_map(deadline).await;
         let present = map.topic(&topic.name).map(|it| map.topic_settings(it)).unwrap_or_default();
-        let change = topics::convert::change(&topic, update_mask.as_ref(), &present)?;
+        let mut change = topics::convert::change(&topic, update_mask.as_ref(), &present)?;
+        self.lift_default_limit_if_compacted(&present, &mut change);
         let name = TopicName::parse(&topic.name)?;
         let etag = convert::etag(&topic.etag, "topic.etag")?;
         let window_ms = change.deduplication_window_ms;
@@ -239,12 +235,11 @@ impl Session {
         if let Some(kafka) =
             change.kafka.as_ref().filter(|it| topic.local_retention.is_some() && it.local_retention(false).is_ok())
         {
-            let kept = map.topic(&topic.name).map_or(Retention::UNLIMITED, |it| it.retention);
-            self.check_local_retention(kafka, change.retention.unwrap_or(kept)).await?;
+            self.check_local_retention(kafka, limits_after(&present, &change)).await?;
         }
-
-        if let Some((state, cleanup)) = map.topic(&topic.name).zip(change.cleanup) {
-            self.end_deleted_subscriptions(&map, state, cleanup, deadline).await;
+        let is_queue = change.cleanup.and_then(|it| it.is_queue);
+        if let Some(state) = map.topic(&topic.name).filter(|_| is_queue.is_some()) {
+            self.check_empty(state, deadline).await?;
         }
 
         let (change, options) = change.into_stored(name);
@@ -255,8 +250,9 @@ impl Session {
 
         // The reply may be ahead of this node's map.
         let reached = self.cluster.map.reaching(topic.etag, deadline.within(MAP_CATCH_UP)).await;
-        self.begin_new_records(&map, topic.id, deadline).await;
-
+        if is_queue == Some(true) {
+            self.begin_recording_jobs(&topic, deadline).await;
+        }
         let map = reached.unwrap_or_else(|| self.cluster.map.current());
         let mut settings = map.topic_settings(&topic);
         settings.deduplication_window_ms = window_ms.unwrap_or(settings.deduplication_window_ms);

@@ -12,6 +12,7 @@ use quorate_model::meta::cleanup::{
 use quorate_model::meta::kafka_settings::table::Setting;
 use quorate_model::meta::kafka_settings::tier::{ENABLE, LOCAL_BYTES, LOCAL_MS, OF_TIER};
 use quorate_model::meta::kafka_settings::{CLEANUP_POLICY, KafkaSettings, OWN_FIELDS, RETENTION_BYTES, RETENTION_MS};
+use quorate_model::meta::kept_time::KEPT_MS_DEFAULT;
 use quorate_model::meta::unhandled::Unhandled;
 use quorate_model::{ClusterMap, Partitioner, Reason, Retention, TopicSettings, TopicSettingsChange, TopicState};
 use quorate_proto::v1;
@@ -58,9 +59,10 @@ pub(crate) fn to_wire(state: &TopicState, settings: TopicSettings, map: &Cluster
         ineffective_kafka_settings: kafka.ineffective(state),
         schema: crate::features::schemas::engine::topic_schema(map, state.name.as_str()),
         queue: is_queue,
-        unhandled: match unhandled != Unhandled::Report || map.starts_at_unhandled(state.id) {
-            true => unhandled.to_string(),
-            false => String::new(),
+        unhandled: match unhandled {
+            Unhandled::Drop => Unhandled::Drop.to_string(),
+            _ if is_queue => Unhandled::Keep.to_string(),
+            _ => String::new(),
         },
         acknowledged_retention: acknowledged_ms.and_then(wire_duration),
         compaction: wire_compaction(&kafka, compacts),
@@ -105,23 +107,47 @@ pub(crate) fn change(
     let is_limited = change.retention.unwrap_or(present.retention) != Retention::UNLIMITED;
     let kafka = changed_kafka_settings(topic, present, is_limited, is_meant)?;
 
-    let acknowledged_ms = is_meant("acknowledged_retention").then(|| acknowledged_ms(topic)).transpose()?;
+    let compacts = kafka.as_ref().filter(|it| it.is_compacted() && !present.kafka.is_compacted()).map(|_| true);
     let is_queue = Some(topic.queue).filter(|is_queue| is_meant("queue") && *is_queue != present.cleanup.is_queue);
+    let will_be_queue = is_queue.unwrap_or(present.cleanup.is_queue);
+    let unhandled = is_meant("unhandled").then(|| unhandled(topic, will_be_queue)).transpose()?;
     // Unchanged values are left out, so that a client may send back the topic that it has read.
-    let cleanup = CleanupChange {
-        acknowledged_ms: acknowledged_ms.filter(|ms| *ms != present.cleanup.acknowledged_ms || is_queue.is_some()),
-        is_queue,
-        compacts: kafka.as_ref().filter(|it| it.is_compacted() && !present.kafka.is_compacted()).map(|_| true),
-        compacts_now: false,
-        unhandled: is_meant("unhandled")
-            .then(|| unhandled(topic))
-            .transpose()?
-            .filter(|it| *it != present.cleanup.unhandled),
+    let is_changed = |new: &Unhandled| match present.cleanup.is_queue {
+        true => (*new == Unhandled::Drop) != (present.cleanup.unhandled == Unhandled::Drop),
+        false => *new != present.cleanup.unhandled,
     };
+    let mut cleanup =
+        CleanupChange { is_queue, compacts, unhandled: unhandled.filter(is_changed), ..CleanupChange::default() };
+    if is_meant("acknowledged_retention") {
+        cleanup.acknowledged_ms = named_kept_time(topic, present, change.retention, cleanup)?;
+    }
 
     let kafka = kafka.filter(|it| *it != present.kafka);
     let cleanup = Some(cleanup).filter(|it| *it != Default::default());
     Ok(TopicSettingsChange { kafka, cleanup, ..change })
+}
+
+/// The kept time of an update that has this field, or `None` if the command needn't name it. An unchanged time is named
+/// if the other changes, `retention` and `cleanup`, would otherwise remove it.
+fn named_kept_time(
+    topic: &v1::Topic,
+    present: &TopicSettings,
+    retention: Option<Retention>,
+    cleanup: CleanupChange,
+) -> Result<Option<Option<u64>>, ApiError> {
+    let kept_ms = acknowledged_ms(topic)?;
+    if kept_ms != present.cleanup.acknowledged_ms {
+        return Ok(Some(kept_ms));
+    }
+
+    // Only a topic that was read has an id. Its sender hasn't chosen the default kept time in it.
+    let is_default_sent_back = topic.topic_id != 0 && present.cleanup.has_default_kept_time();
+    let changes_age = retention.is_some_and(|new| new.age_ms != present.retention.age_ms);
+    if is_default_sent_back && (changes_age || cleanup.compacts.or(cleanup.is_queue).is_some()) {
+        return Ok(Some(None));
+    }
+    let is_at_stake = retention.is_some() && kept_ms == Some(KEPT_MS_DEFAULT);
+    Ok((is_at_stake || cleanup.is_queue.is_some() || cleanup.compacts.and(kept_ms).is_some()).then_some(kept_ms))
 }
 
 /// Applies the three fields of an update that are stored as Kafka settings. Returns `None` if `is_meant` selects none
@@ -157,16 +183,21 @@ pub(crate) fn new_cleanup(topic: &v1::Topic) -> Result<Option<Cleanup>, ApiError
     let is_queue = topic.queue;
     let compacts = topic.compaction.is_some();
     let acknowledged_ms = acknowledged_ms(topic)?.or(is_queue.then_some(QUEUE_ACKNOWLEDGED_MS));
-    let cleanup = Cleanup { acknowledged_ms, is_queue, compacts, unhandled: unhandled(topic)? };
+    let cleanup = Cleanup { acknowledged_ms, is_queue, compacts, unhandled: unhandled(topic, is_queue)? };
     Ok(Some(cleanup).filter(|it| *it != Cleanup::default()))
 }
 
-fn unhandled(topic: &v1::Topic) -> Result<Unhandled, ApiError> {
-    let invalid = |expected| ApiError::invalid(Reason::InvalidArgument, "topic.unhandled", &topic.unhandled, expected);
-    if topic.unhandled.is_empty() { Ok(Unhandled::default()) } else { topic.unhandled.parse().map_err(invalid) }
+/// Parses `unhandled`. A queue stores its default as `keep`, so that a leader of 0.5.0 keeps the jobs too.
+fn unhandled(topic: &v1::Topic, is_queue: bool) -> Result<Unhandled, ApiError> {
+    match topic.unhandled.as_str() {
+        "" | "report" if !is_queue => Ok(Unhandled::default()),
+        "" | "report" | "keep" => Ok(Unhandled::Keep),
+        "drop" => Ok(Unhandled::Drop),
+        other => Err(ApiError::invalid(Reason::InvalidArgument, "topic.unhandled", other, "keep or drop")),
+    }
 }
 
-fn acknowledged_ms(topic: &v1::Topic) -> Result<Option<u64>, ApiError> {
+pub(super) fn acknowledged_ms(topic: &v1::Topic) -> Result<Option<u64>, ApiError> {
     topic.acknowledged_retention.map(|age| duration_ms(age, "topic.acknowledged_retention", 0..=LONG_MS)).transpose()
 }
 
@@ -295,6 +326,21 @@ pub(crate) fn max_message_bytes(topic: &v1::Topic) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_topic_that_is_sent_back_keeps_the_default_kept_time_only_with_its_age() {
+        let cleanup = Cleanup { acknowledged_ms: Some(KEPT_MS_DEFAULT), ..Cleanup::default() };
+        let present = TopicSettings { retention: Retention::UNLIMITED, cleanup, ..TopicSettings::default() };
+        let named = |topic_id, age_ms: Option<u64>| {
+            let retention = Some(v1::Retention { age: age_ms.and_then(wire_duration), ..Default::default() });
+            let acknowledged_retention = wire_duration(KEPT_MS_DEFAULT);
+            let topic = v1::Topic { topic_id, retention, acknowledged_retention, ..Default::default() };
+            change(&topic, None, &present).expect("a valid topic").cleanup.and_then(|it| it.acknowledged_ms)
+        };
+        assert_eq!(named(1, None), Some(Some(KEPT_MS_DEFAULT)));
+        assert_eq!(named(1, Some(4 * KEPT_MS_DEFAULT)), Some(None));
+        assert_eq!(named(0, Some(4 * KEPT_MS_DEFAULT)), Some(Some(KEPT_MS_DEFAULT)), "a new request names the time");
+    }
 
     #[test]
     fn a_local_retention_that_is_sent_back_changes_no_kafka_setting() {

@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_model::access::{Permission, Permission as P};
 use quorate_model::meta::assigned::Assignment;
-use quorate_model::meta::cleanup::CleanupChange;
 use quorate_model::meta::deduplication::TopicCommand;
 use quorate_model::meta::kafka_settings::KafkaSettings;
 use quorate_model::meta::kafka_settings::tier::{ENABLE, is_beyond_retention};
@@ -20,8 +19,10 @@ use quorate_model::{
 };
 use quorate_proto::v1;
 
+use super::defaults::mark_as_chosen;
 use crate::access::needs::Needs;
 use crate::platform::error::ApiError;
+use crate::platform::kept_times::KeptTimes as _;
 use crate::session::Session;
 
 /// A topic that is to be created.
@@ -63,12 +64,24 @@ impl Session {
         validate_only: bool,
     ) -> BoxFuture<'_, Result<Arc<TopicState>, ApiError>> {
         Box::pin(async move {
-            let TopicPlan { name, partitions, replication_factor, retention, max_message_bytes, options, assignment } =
-                plan;
+            let TopicPlan {
+                name,
+                partitions,
+                replication_factor,
+                retention,
+                max_message_bytes,
+                mut options,
+                assignment,
+            } = plan;
             let name = name.to_string();
             let partitions = Some(partitions);
             let asked = v1::Topic { name, partitions, replication_factor, ..v1::Topic::default() };
             let new = NewTopic { retention, max_message_bytes, ..self.fork().prepare_topic(asked).await? };
+            if self.broker.is_retention_age_set {
+                let mut kafka = options.kafka.unwrap_or_default();
+                mark_as_chosen(retention, false, &mut kafka);
+                options.kafka = Some(kafka).filter(|kafka| !kafka.0.is_empty());
+            }
             self.commit_topic(TopicCommand::Create(new), options, assignment, validate_only).await
         })
     }
@@ -84,7 +97,15 @@ impl Session {
     ) -> BoxFuture<'_, Result<Arc<TopicState>, ApiError>> {
         Box::pin(async move {
             let map = self.metadata();
-            self.fork().require(&|needs| topic_change_needs(needs, &map, &change)).await?;
+            let present_ms = map.topic(change.name.as_str()).and_then(|topic| map.lifetime_ms(topic.id));
+            let kept_ms = options.cleanup.and_then(|it| it.acknowledged_ms?);
+            let needs = |needs: &mut Needs<'_>| {
+                topic_change_needs(needs, &map, &change);
+                if kept_ms.is_some_and(|kept_ms| kept_ms < present_ms.unwrap_or(u64::MAX)) {
+                    needs.on(P::TopicsErase, change.name.as_str());
+                }
+            };
+            self.fork().require(&needs).await?;
             TopicName::parse(change.name.as_str())?;
             self.commit_topic(TopicCommand::Update(change), options, assignment, validate_only).await
         })
@@ -108,7 +129,7 @@ impl Session {
             self.check_compaction_of_tier(&change.name, options.kafka.as_ref())?;
         }
         if options.kafka.as_ref().is_some_and(KafkaSettings::is_compacted) && self.starts_compaction(&command) {
-            options.cleanup = Some(CleanupChange { compacts: Some(true), ..CleanupChange::default() });
+            options.cleanup.get_or_insert_default().compacts = Some(true);
         }
         if let TopicCommand::Update(change) = &command {
             self.check_compaction_of_dead_letters(&change.name, options.cleanup).await?;

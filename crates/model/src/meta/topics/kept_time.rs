@@ -117,3 +117,6 @@ impl MetaMachine {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -136,6 +136,34 @@ async fn topic_settings_changed_through_either_protocol_are_seen_through_the_oth
     cluster.stop().await;
 }
 
+#[tokio::test]
+async fn a_topic_has_the_default_kept_time_while_its_retention_ms_is_not_set() {
+    const WEEK_SECONDS: Option<i64> = Some(604_800);
+    let cluster = Cluster::start(1).await;
+    let client = &mut connect_to(&cluster, 1).await;
+    let address = cluster.place(1).client;
+    create(client, topic("t", 1, &[])).await;
+
+    for (setting, operation, value, expected) in [
+        ("retention.bytes", SET, "1000000", [None, WEEK_SECONDS]),
+        ("retention.ms", SET, "-1", [None, None]),
+        ("segment.ms", SET, "1", [None, None]),
+        ("retention.ms", DELETE, "", [None, WEEK_SECONDS]),
+        ("retention.ms", SET, "604800000", [WEEK_SECONDS, None]),
+        ("retention.ms", DELETE, "", [None, WEEK_SECONDS]),
+        ("cleanup.policy", SET, "compact", [None, None]),
+        ("cleanup.policy", SET, "delete", [None, WEEK_SECONDS]),
+    ] {
+        assert_eq!(alter(client, "t", setting, operation, value).await, ErrorCode::NONE);
+        let kept_seconds = native(&address, "t").await.acknowledged_retention.map(|time| time.seconds);
+        assert_eq!([age_seconds(&address, "t").await, kept_seconds], expected, "{setting}={value}");
+    }
+
+    let shown = describe(client, TOPIC, "t").await.configs.into_iter().find(|it| it.name == "retention.ms").unwrap();
+    assert_eq!((shown.value.as_deref(), shown.config_source), (Some("604800000"), 5));
+    cluster.stop().await;
+}
+
 /// Unlike its incremental form, `AlterConfigs` resets every setting that the request doesn't name.
 async fn alter_configs_resets_other_settings(client: &mut Kafka, address: &str) {
     let config =
