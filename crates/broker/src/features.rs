@@ -13,8 +13,8 @@
 pub(crate) mod backup;
 pub(crate) mod blobs;
 pub(crate) mod catalog;
-pub(crate) mod cleanup;
 pub(crate) mod diagnostics;
+pub(crate) mod erasure;
 pub(crate) mod iam;
 pub(crate) mod kafka;
 pub(crate) mod kv;
@@ -22,6 +22,7 @@ pub(crate) mod messages;
 pub(crate) mod push;
 pub(crate) mod requests;
 pub(crate) mod retention;
+pub(crate) mod rewrites;
 pub(crate) mod routes;
 pub(crate) mod sagas;
 pub(crate) mod schedules;

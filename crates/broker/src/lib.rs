@@ -15,7 +15,7 @@
 //! | `features::{blobs, diagnostics, schemas}` | |
 //! | `features::{backup, catalog, kafka, kv, sagas}` | |
 //! | `features::{retention, streams, subscriptions, topics}` | |
-//! | `features::{cleanup, messages}` | |
+//! | `features::{erasure, messages, rewrites}` | |
 //! | `features::{iam, push, requests, routes, schedules, tier, transactions}` | |
 //! | `control` | the operators' calls for nodes, replicas and leaders |
 //! | `control::placement` | opens, moves, repairs and balances replicas, and chooses their leaders |
@@ -24,17 +24,18 @@
 //! | `features::{diagnostics::engine, kafka::engine, push::engine, requests::engine}` | state that `Broker` holds |
 //! | `features::{sagas::engine, schedules::engine, transactions::engine}` | state that `Broker` holds |
 //! | `delivery` | attaches consumers to leaders, at this node or at others |
-//! | `delivery::dispatch` | delivers a subscription's messages at a partition's leader |
+//! | `delivery::{dispatch, owed}` | delivers a subscription's messages at a partition's leader, and knows what it owes |
 //! | `access` | callers, permissions, quotas and the audit log |
 //! | `log` | appends, the rules for new messages, and reads |
 //! | `routing` | `Cluster`: the map, leaders, peers and the node's budgets |
 //! | `log::rules::checked` | the type of messages that have passed the rules, also while they wait in `Cluster` |
-//! | `features::{blobs::engine, cleanup::engine, schemas::engine}` | state that `Cluster` holds |
+//! | `features::{blobs::engine, retention::engine, schemas::engine}` | state that `Cluster` holds |
 //! | `features::tier::engine` | state that `Cluster` holds |
 //! | `net` | connections, TLS and framing |
 //! | `platform` | the runner of tasks, object stores and forecasts |
 //! | `platform::metrics` | metrics, spans and the access log |
 //! | `platform::{partition, last_backup}` | one partition of the cluster map; the record of the last backup |
+//! | `platform::kept_times` | for how long a topic keeps the messages that nobody owes |
 //! | `platform::{error, failure}` | errors for callers, and faults that stop the node |
 //! | `platform::{deadline, settings}` | the time that a request has, and configured limits |
 //! | `platform::{limits, memory, yielding}` | fixed limits, pools of memory, and yielding after costly work |
@@ -78,6 +79,7 @@ pub use net::connections;
 pub use net::framing;
 pub use platform::deadline::{Deadline, Expired};
 pub use platform::error::ApiError;
+pub use platform::kept_times::KeptTimes;
 pub use platform::settings::push_policy;
 pub use platform::{background, error, limits, memory, metrics, settings};
 pub use session::broker::Broker;

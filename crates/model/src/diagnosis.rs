@@ -27,7 +27,7 @@ mod tier;
 
 use crate::ids::NodeId;
 
-pub use self::compaction::{CleanupFacts, UnhandledFacts};
+pub use self::compaction::CleanupFacts;
 pub use self::consumers::stopped;
 pub use self::facts::{Facts, GroupFacts, MetricsSample, NodeFacts, NodeMetrics, PendingFacts, SubscriptionFacts};
 pub use self::groups::{DeadLetterReaderFacts, UncommittedFacts};

@@ -170,10 +170,6 @@ pub enum Bug {
     SkipCountsAsHandled,
     /// A subscription without a start gets only the new jobs of a queue.
     DefaultStartIsLatest,
-    /// A queue removes unhandled jobs without counting them.
-    RemovalUncounted,
-    /// A new record of handled jobs takes all older jobs as handled.
-    RecordAssumesHandled,
     /// A queue keeps a scheduled job for a subscription whose filter doesn't match it.
     LaneFiltersUnevaluated,
     /// A share group's start offset ignores the messages with a priority or a delay.
@@ -186,10 +182,6 @@ pub enum Bug {
     RedriveIgnoresCondition,
     /// A queue removes an old job as soon as the job has ended.
     FinishedJobFreedAtOnce,
-    /// A deleted subscription's unfinished jobs stay handled if another consumer has handled them.
-    DeletionAbandonsNothing,
-    /// A message for which a route has failed is recorded like an acknowledged one.
-    FailureUnrecorded,
     /// A change of a filter doesn't make the earlier ends unknown.
     FilterChangeUnnoted,
     /// An erasure leaves the error texts of removed messages.
@@ -316,16 +308,12 @@ impl Bug {
         Bug::TrimIgnoresSeek,
         Bug::SkipCountsAsHandled,
         Bug::DefaultStartIsLatest,
-        Bug::RemovalUncounted,
-        Bug::RecordAssumesHandled,
         Bug::LaneFiltersUnevaluated,
         Bug::ShareStartIsPosition,
         Bug::LettersNotReopened,
         Bug::MarksAreConsumer,
         Bug::RedriveIgnoresCondition,
         Bug::FinishedJobFreedAtOnce,
-        Bug::DeletionAbandonsNothing,
-        Bug::FailureUnrecorded,
         Bug::FilterChangeUnnoted,
         Bug::ErrorTextsKept,
         Bug::SettledCountsTowardsLimit,

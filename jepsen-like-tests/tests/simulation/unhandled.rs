@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{
-    DeadLetterPolicy, Message, Retention, SubscriptionSpec, TopicSpec, TopicUpdate, Topics, Unhandled, UnhandledStatus,
-};
+use quorate_client::{DeadLetterPolicy, Message, Retention, SubscriptionSpec, TopicSpec, Topics, Unhandled};
 use tokio::time::sleep;
 
 use crate::scenario::{SECOND, Scenario, jobs, noise, simulate};
@@ -34,10 +32,10 @@ fn tasks(count: usize) -> Vec<Message> {
     ["mail", "print"].into_iter().cycle().take(count).map(|task| Message::new("job").attribute("task", task)).collect()
 }
 
-async fn unhandled_until(scenario: &Scenario, topic: &str, expected: (u64, u64)) -> UnhandledStatus {
-    let counts = |it: UnhandledStatus| (it.messages, it.removed_messages);
-    let status = scenario.cleanup_until(topic, |it| counts(it.unhandled.unwrap_or_default()) == expected).await;
-    status.unhandled.unwrap_or_default()
+/// Waits until the queue reports so many unhandled jobs. Returns the first of them.
+async fn unhandled_until(scenario: &Scenario, expected: u64) -> Option<u64> {
+    let status = scenario.cleanup_until("jobs", |it| it.unhandled.unwrap_or_default().messages == expected).await;
+    status.unhandled?.first_offset
 }
 
 async fn set_clocks(scenario: &Scenario, seconds: i64) {
@@ -45,43 +43,57 @@ async fn set_clocks(scenario: &Scenario, seconds: i64) {
 }
 
 #[test]
-fn jobs_that_no_subscription_takes_are_reported_stay_a_day_and_are_counted() {
+fn jobs_that_no_subscription_takes_are_reported_count_towards_the_limit_and_stay() {
     simulate(10, async |scenario| {
         queues(&scenario, None).create(limited(20)).await.unwrap();
         subscribe(&scenario, "mail", Some("mail")).await;
-        for _ in 0..4 {
-            scenario.publish("jobs", tasks(20)).await;
-            scenario.consume("mail", 10).await;
-        }
-        assert_eq!(unhandled_until(&scenario, "jobs", (40, 0)).await.first_offset, Some(1));
-        let notices = scenario.findings("no subscription takes: 40").await;
-        assert!(notices[0].remedy.contains("--from unhandled"), "{notices:?}");
+        scenario.publish("jobs", tasks(20)).await;
+        scenario.consume("mail", 10).await;
+        assert_eq!(unhandled_until(&scenario, 10).await, Some(1));
+        assert_eq!(scenario.findings("no subscription takes: 10").await.len(), 1);
+        scenario.publish("jobs", vec![Message::new("job").attribute("task", "print"); 10]).await;
 
-        set_clocks(&scenario, 23 * HOUR).await;
+        set_clocks(&scenario, 9 * 24 * HOUR).await;
         let leader = scenario.leader("jobs").await;
         scenario.world(move |world| world.kill(leader)).await;
         sleep(25 * SECOND).await;
-        unhandled_until(&scenario, "jobs", (40, 0)).await;
         scenario.world(move |world| world.start(leader)).await;
-        set_clocks(&scenario, 25 * HOUR).await;
-        unhandled_until(&scenario, "jobs", (0, 40)).await;
-        assert_eq!(scenario.findings("nobody had handled: 40").await.len(), 1);
+        assert_eq!(unhandled_until(&scenario, 20).await, Some(1));
+        scenario.cleanup_until("jobs", |it| it.full && it.blocked_by == "unhandled").await;
+
+        subscribe(&scenario, "print", Some("print")).await;
+        assert_eq!(scenario.consume("print", 20).await, Vec::from_iter((1..20).step_by(2).chain(20..30)));
+        scenario.cleanup_until("jobs", |it| !it.full && it.unhandled.is_none()).await;
     });
 }
 
 #[test]
-fn a_queue_that_keeps_unhandled_jobs_counts_them_towards_its_limit() {
+fn a_queue_that_drops_unhandled_jobs_does_so_only_once_it_has_a_subscription() {
     simulate(10, async |scenario| {
-        queues(&scenario, Some(0)).with_unhandled(Unhandled::Keep).create(limited(10)).await.unwrap();
-        subscribe(&scenario, "mail", Some("mail")).await;
-        scenario.publish("jobs", vec![Message::new("job").attribute("task", "print"); 10]).await;
-        set_clocks(&scenario, 48 * HOUR).await;
+        queues(&scenario, Some(0)).with_unhandled(Unhandled::Drop).create(limited(10)).await.unwrap();
+        scenario.publish("jobs", vec![Message::new("job").attribute("task", "print"); 4]).await;
         sleep(25 * SECOND).await;
-        assert_eq!(unhandled_until(&scenario, "jobs", (10, 0)).await.removal_time, None);
-        scenario.cleanup_until("jobs", |it| it.full && it.blocked_by == "unhandled").await;
-        subscribe(&scenario, "print", Some("print")).await;
-        assert_eq!(scenario.consume("print", 10).await, Vec::from_iter(0..10));
-        scenario.cleanup_until("jobs", |it| !it.full && it.unhandled.is_none()).await;
+        assert_eq!(scenario.offsets("jobs").await, [0, 1, 2, 3]);
+
+        subscribe(&scenario, "mail", Some("mail")).await;
+        sleep(25 * SECOND).await;
+        assert_eq!(scenario.offsets("jobs").await, [0; 0]);
+    });
+}
+
+#[test]
+fn a_queue_near_its_limit_keeps_finished_jobs_for_some_seconds() {
+    simulate(10, async |scenario| {
+        queues(&scenario, None).create(limited(10)).await.unwrap();
+        subscribe(&scenario, "workers", None).await;
+        scenario.publish("jobs", jobs(8)).await;
+        sleep(30 * SECOND).await;
+        scenario.consume("workers", 8).await;
+
+        sleep(3 * SECOND).await;
+        assert_eq!(scenario.offsets("jobs").await.len(), 8, "a wait would find no job");
+        sleep(10 * SECOND).await;
+        assert_eq!(scenario.offsets("jobs").await, [0; 0]);
     });
 }
 
@@ -92,7 +104,7 @@ fn a_full_queue_names_the_subscription_that_is_behind_also_if_its_oldest_job_is_
         subscribe(&scenario, "mail", Some("mail")).await;
         scenario.publish("jobs", vec![Message::new("job").attribute("task", "print")]).await;
         scenario.cleanup_until("jobs", |it| it.blocked_by == "unhandled").await;
-        unhandled_until(&scenario, "jobs", (1, 0)).await;
+        unhandled_until(&scenario, 1).await;
 
         scenario.publish("jobs", vec![Message::new("job").attribute("task", "mail"); 10]).await;
         let status = scenario.cleanup_until("jobs", |it| it.full && it.blocked_by == "subscription").await;
@@ -145,69 +157,22 @@ fn acknowledged_jobs_that_a_keyed_queue_cannot_free_count_beyond_its_byte_limit(
 }
 
 #[test]
-fn a_dead_letter_can_be_redriven_for_an_hour_after_its_failure_and_its_removal_is_counted() {
+fn a_dead_letter_can_be_redriven_for_an_hour_after_its_failure() {
     simulate(10, async |scenario| {
         let client = &scenario.client;
-        let week = Duration::from_secs(7 * 86_400);
-        let retention = Some(Retention { age: Some(week), ..Retention::default() });
-        client.topics().create(TopicSpec { retention, ..TopicSpec::named("failed") }).await.unwrap();
+        client.topics().create(TopicSpec::named("failed")).await.unwrap();
         queues(&scenario, None).create(TopicSpec::named("jobs")).await.unwrap();
         let dead_letter_policy = Some(DeadLetterPolicy { topic: "failed".to_owned(), max_delivery_attempts: None });
         let spec = SubscriptionSpec { dead_letter_policy, ..SubscriptionSpec::named("workers", "jobs") };
         client.subscriptions().create(spec).await.unwrap();
         scenario.publish("jobs", jobs(1)).await;
-        let give_up = async || {
-            let mut subscriber = client.subscriber("workers").build().await.unwrap();
-            subscriber.fetch(1, 30 * SECOND).await.unwrap().remove(0).dead_letter("wrong").await.unwrap();
-        };
         set_clocks(&scenario, 5 * HOUR).await;
-        give_up().await;
+        let mut subscriber = client.subscriber("workers").build().await.unwrap();
+        subscriber.fetch(1, 30 * SECOND).await.unwrap().remove(0).dead_letter("wrong").await.unwrap();
+        subscriber.close(5 * SECOND).await;
+
         sleep(25 * SECOND).await;
         assert_eq!(client.subscriptions().redrive("workers").run().await.unwrap().redriven, 1);
-        give_up().await;
-
-        sleep(5 * SECOND).await;
-        set_clocks(&scenario, 6 * 24 * HOUR + 12 * HOUR).await;
-        assert_eq!(unhandled_until(&scenario, "failed", (1, 0)).await.first_offset, Some(1));
-        assert_eq!(scenario.findings("unhandled dead letters").await.len(), 1);
-        client.subscriptions().delete("workers").await.unwrap();
-        sleep(5 * SECOND).await;
-        set_clocks(&scenario, 9 * 24 * HOUR).await;
-        unhandled_until(&scenario, "failed", (0, 1)).await;
-    });
-}
-
-/// Deletes one subscription just before `update` changes the topic, and another one just after it. Only the job that
-/// the second subscription has left unfinished may be reported.
-async fn delete_around_update(scenario: &Scenario, update: Topics) {
-    for name in ["workers", "earlier", "later"] {
-        subscribe(scenario, name, None).await;
-    }
-    scenario.publish("jobs", jobs(3)).await;
-    scenario.consume("workers", 3).await;
-    scenario.consume("earlier", 1).await;
-    scenario.consume("later", 2).await;
-
-    scenario.client.subscriptions().delete("earlier").await.unwrap();
-    update.update("jobs", TopicUpdate::default()).await.unwrap();
-    scenario.client.subscriptions().delete("later").await.unwrap();
-
-    sleep(5 * SECOND).await;
-    unhandled_until(scenario, "jobs", (1, 0)).await;
-}
-
-#[test]
-fn a_new_queue_abandons_only_the_jobs_of_subscriptions_that_are_deleted_afterwards() {
-    simulate(10, async |scenario| {
-        scenario.client.topics().create(limited(20)).await.unwrap();
-        delete_around_update(&scenario, scenario.client.topics().with_queue(true)).await;
-    });
-}
-
-#[test]
-fn a_queue_that_stops_dropping_jobs_abandons_only_those_of_subscriptions_that_are_deleted_afterwards() {
-    simulate(10, async |scenario| {
-        queues(&scenario, None).with_unhandled(Unhandled::Drop).create(limited(20)).await.unwrap();
-        delete_around_update(&scenario, scenario.client.topics().with_unhandled(Unhandled::Report)).await;
+        assert_eq!(scenario.consume("workers", 1).await, [0], "the original is reopened");
     });
 }

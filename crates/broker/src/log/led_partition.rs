@@ -7,14 +7,16 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt};
 use quorate_consensus::RaftGroup;
 use quorate_model::limits::DEDUPLICATION_MS;
+use quorate_model::partition::OffsetSet;
 use quorate_model::partition::rewrite::CleanupStep;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{ClusterMap, Executed, PartitionCommand, PartitionId, PartitionMachine, Reply, TopicState};
 use tokio::time::timeout;
 
 use crate::platform::background::{Attempt, Background, attempt, catching, report};
+use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
-use crate::platform::limits::GROUPS_AT_ONCE;
+use crate::platform::limits::{GROUPS_AT_ONCE, PEER_CALL_TIMEOUT};
 use crate::routing::cluster::Cluster;
 
 /// The timeout of one proposed command. It is long, because a command that copies messages may have 17 MiB.
@@ -105,6 +107,24 @@ impl<'a> LedPartition<'a> {
     /// The wall-clock time; `None` while the nodes disagree on it.
     pub(crate) fn now_ms(&self) -> Option<u64> {
         (!self.cluster.env.is_time_uncertain()).then(|| self.cluster.env.wall_clock_ms())
+    }
+
+    /// Returns this partition with a cluster map that has every change acknowledged so far; `None` if the metadata
+    /// leader doesn't answer, or the topic is gone.
+    pub(crate) async fn with_newest_map(&self) -> Option<Self> {
+        let map = self.cluster.newest_map(Deadline::after(PEER_CALL_TIMEOUT)).await?;
+        Self::in_map(self.cluster, self.group, map)
+    }
+
+    /// Selects the jobs of a queue that no subscription has handled.
+    pub(crate) fn unhandled_of(&self, jobs: &OffsetSet) -> OffsetSet {
+        self.look(|machine| Some(machine.jobs().handled.as_ref()?.unhandled_of(jobs.clone()))).unwrap_or_default()
+    }
+
+    /// Whether a mirror or a restore is importing the partition. It then gets its subscriptions' positions and its
+    /// handled jobs from its source, and must not change them itself.
+    pub(crate) fn is_copy(&self) -> bool {
+        self.map.is_importing(self.id.topic) || self.look(PartitionMachine::is_importing)
     }
 
     /// Whether the topic is being mirrored or restored, and its first sync hasn't finished. It may then lack some of

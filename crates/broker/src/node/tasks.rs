@@ -13,11 +13,10 @@ use crate::control::placement::{
     disk_space, follow_leaders, preferred_leaders, replica_moves, replica_repair, slow_disk,
 };
 use crate::delivery::dispatch::resuming;
-use crate::features::cleanup::{self, erasure};
 use crate::features::kafka::engine::coordinator::Coordinators;
-use crate::features::retention::{self, idle_producers, subscription_cleanup};
+use crate::features::retention::{self, idle_producers};
 use crate::features::transactions::engine::outbox;
-use crate::features::{diagnostics, kafka, sagas, schedules, tier, transactions};
+use crate::features::{diagnostics, erasure, kafka, rewrites, sagas, schedules, tier, transactions};
 use crate::platform::failure::FailureSignal;
 use crate::platform::settings::Settings;
 use crate::routing::map;
@@ -59,16 +58,15 @@ pub(super) fn start(
     if config.cluster.replace_lost_disk {
         lost_disk::start_taking_over(&tasks, cluster);
     }
-    retention::task::start(&tasks, cluster);
-    subscription_cleanup::start(&tasks, cluster);
     idle_producers::start(&tasks, cluster);
     kafka::task::start(&tasks, cluster);
-    erasure::start(&tasks, cluster);
+    erasure::task::start(&tasks, cluster);
     outbox::resume(&tasks, &broker.transactions);
     resuming::start(&tasks, &broker.dispatch);
 
     let tasks = tasks.on(&runtimes.cleanup);
-    cleanup::task::start(&tasks, &broker.dispatch, config.limits.rewrite_bytes_per_second);
+    let rewriter = rewrites::task::start(&tasks, &broker.dispatch, config.limits.rewrite_bytes_per_second);
+    retention::task::start(&tasks, &broker.dispatch, rewriter);
     tier::task::start(&tasks, cluster);
 
     // These tasks evaluate expressions or read logs, which must not delay heartbeats.

@@ -22,7 +22,7 @@ use super::peers::{PeerClient, Peers, Traffic};
 use super::read_budget::Reads;
 use super::router::{LEADER_POLL, NextHop, RouteError, Router, Routing, Target};
 use crate::features::blobs::engine::Blobs;
-use crate::features::cleanup::engine::CleanupStatus;
+use crate::features::retention::engine::CleanupStatus;
 use crate::features::schemas::engine::Validators;
 use crate::features::tier::engine::TierStore;
 use crate::net::node_tls::NodeTls;

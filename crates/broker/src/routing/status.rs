@@ -3,7 +3,7 @@
 use futures::future::join_all;
 use quorate_consensus::RaftGroup;
 use quorate_model::meta::{Disk, Sizes};
-use quorate_model::{ClusterMap, GroupId, NodeId, Offset, SubscriptionId};
+use quorate_model::{ClusterMap, GroupId, NodeId, Offset};
 use quorate_proto::{internal as wire, v1};
 
 use super::cluster::Cluster;
@@ -123,18 +123,12 @@ pub(crate) fn offsets(group: &RaftGroup) -> wire::GetOffsetsResponse {
         deleted: now.deleted,
         removed_before_offset: Offset::get(now.removed_before),
         cleanup: None,
-        deleted_subscription_ids: Vec::new(),
     }
 }
 
-/// Like [`offsets`], with the status of the cleanup in a partition that this node leads, and with the deleted
-/// subscriptions whose state isn't removed yet.
+/// Like [`offsets`], with the status of the cleanup in a partition that this node leads.
 pub(crate) fn offsets_and_cleanup(cluster: &Cluster, group: &RaftGroup) -> wire::GetOffsetsResponse {
     let map = cluster.map.current();
     let cleanup = cluster.cleanup.of(group, &map, cluster.env.wall_clock_ms());
-    let deleted = group.look(|machine| {
-        let deleted = machine.subscriptions().ids().filter(|id| map.has_ended(*id));
-        Vec::from_iter(deleted.map(SubscriptionId::get))
-    });
-    wire::GetOffsetsResponse { cleanup, deleted_subscription_ids: deleted.unwrap_or_default(), ..offsets(group) }
+    wire::GetOffsetsResponse { cleanup, ..offsets(group) }
 }

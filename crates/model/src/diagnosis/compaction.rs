@@ -41,26 +41,8 @@ pub struct CleanupFacts {
     pub oldest_attempts: u32,
     /// The bytes of later messages that nobody needs, but that stay on disk because of that message.
     pub held_bytes: u64,
-    /// Set if the partition reports unhandled messages.
-    pub unhandled: Option<UnhandledFacts>,
-}
-
-/// The *unhandled* messages of a partition: those that no subscription has acknowledged or otherwise finished, and that
-/// none will deliver. It counts those that are still stored, and those that were removed in that state.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct UnhandledFacts {
-    /// Whether the messages are jobs of a queue. Otherwise they are dead letters.
-    pub is_queue: bool,
-    /// How many unhandled messages are still stored.
-    pub waiting: u64,
-    /// How many of the `waiting` jobs are *abandoned*: one subscription has handled the job, but another was deleted
-    /// before it had processed it. A new subscription doesn't get these jobs, so the finding recommends a seek for
-    /// them.
-    pub abandoned: u64,
-    /// The time until a queue may remove the first of its unhandled messages; `None`: it keeps them.
-    pub removed_in: Option<Duration>,
-    /// How many unhandled messages were removed.
-    pub removed: u64,
+    /// The jobs of a queue that nobody has handled, and that no subscription takes.
+    pub unhandled: u64,
 }
 
 pub(super) fn growing(facts: &Facts) -> Vec<Finding> {
@@ -77,57 +59,24 @@ pub(super) fn growing(facts: &Facts) -> Vec<Finding> {
     large.map(finding).chain(blocked).chain(unhandled(&facts.cleanups)).collect()
 }
 
-/// Sums the unhandled messages of each topic's partitions, and reports one finding for each topic.
+/// Sums the unhandled jobs of each queue's partitions, and reports one finding for each queue.
 fn unhandled(cleanups: &[CleanupFacts]) -> impl Iterator<Item = Finding> {
-    let mut by_topic = BTreeMap::<&str, UnhandledFacts>::new();
-    for (topic, part) in cleanups.iter().filter_map(|it| Some((it.topic.as_str(), it.unhandled?))) {
-        let all = by_topic.entry(topic).or_default();
-        *all = UnhandledFacts {
-            is_queue: part.is_queue,
-            waiting: all.waiting.saturating_add(part.waiting),
-            abandoned: all.abandoned.saturating_add(part.abandoned),
-            removed_in: all.removed_in.into_iter().chain(part.removed_in).min(),
-            removed: all.removed.saturating_add(part.removed),
-        };
+    let mut by_topic = BTreeMap::<&str, u64>::new();
+    for partition in cleanups.iter().filter(|partition| partition.unhandled > 0) {
+        let jobs = by_topic.entry(&partition.topic).or_default();
+        *jobs = jobs.saturating_add(partition.unhandled);
     }
 
-    by_topic.into_iter().map(|(topic, UnhandledFacts { is_queue, waiting, abandoned, removed_in, removed })| {
-        let when =
-            removed_in.map(|time| format!(", and removes the first in {}", whole_seconds(time))).unwrap_or_default();
-        let (stored, get_back, avoid) = match is_queue {
-            true => (
-                format!("has jobs that no subscription takes: {waiting}{when}"),
-                recovery_of_jobs(topic, waiting, abandoned),
-                format!("`quorate topic update {topic} --unhandled keep` keeps such jobs"),
+    by_topic.into_iter().map(|(topic, jobs)| {
+        Subject::Topic(topic.to_owned()).found(
+            Rule::MessagesUnhandled,
+            format!("queue {topic} has jobs that no subscription takes: {jobs}"),
+            format!(
+                "`quorate subscription create NAME --topic {topic}` gets them, and a seek to the earliest job delivers \
+                 all stored jobs again; if they aren't wanted, run `quorate topic update {topic} --unhandled drop`"
             ),
-            false => (
-                format!("has unhandled dead letters or former jobs that retention removes within a day: {waiting}"),
-                format!("`quorate dlq redrive {topic}` delivers them again"),
-                format!("`quorate topic update {topic} --queue` keeps dead letters"),
-            ),
-        };
-
-        let gone = (removed > 0).then(|| format!("has removed messages that nobody had handled: {removed}"));
-        let cause = Vec::from_iter((waiting > 0).then_some(stored).into_iter().chain(gone)).join("; it ");
-        let keeps = is_queue && waiting > 0 && removed_in.is_none();
-        let remedy = (waiting > 0).then_some(get_back).into_iter().chain((!keeps).then_some(avoid));
-        let remedy = Vec::from_iter(remedy).join("; ");
-        let kind = if is_queue { "queue" } else { "topic" };
-        let remedy = remedy + ", and `--unhandled drop` ends this notice";
-        Subject::Topic(topic.to_owned()).found(Rule::MessagesUnhandled, format!("{kind} {topic} {cause}"), remedy)
+        )
     })
-}
-
-/// Names the commands that deliver a queue's unhandled jobs. A new subscription doesn't get the abandoned ones.
-fn recovery_of_jobs(topic: &str, waiting: u64, abandoned: u64) -> String {
-    let create = format!("`quorate subscription create NAME --topic {topic} --from unhandled` gets");
-    let seek = "`quorate subscription seek NAME --to earliest` delivers the jobs that a deleted subscription has left \
-                unfinished, and all other stored jobs again";
-    match abandoned {
-        0 => format!("{create} them"),
-        _ if abandoned >= waiting => seek.to_owned(),
-        _ => format!("{create} {} of them; {seek}", waiting - abandoned),
-    }
 }
 
 fn whole_seconds(time: Duration) -> String {
@@ -142,7 +91,7 @@ fn oldest_job(it: &CleanupFacts) -> Option<(String, &'static str)> {
         (format!("{}, which is scheduled in {}", it.why, whole_seconds(time)), remedy)
     });
     scheduled.or((it.oldest_attempts > 0).then(|| {
-        let remedy = "mend the handler, or give the subscription a dead-letter topic, which keeps the job";
+        let remedy = "fix the handler, or give the subscription a dead-letter topic, which keeps the job";
         (format!("{}, whose failed attempts are {}", it.why, it.oldest_attempts), remedy)
     }))
 }
@@ -154,6 +103,7 @@ fn blocked(it: &CleanupFacts, stuck_after: Duration) -> Option<Finding> {
     let remedy = match it.blocked_by.as_str() {
         "subscription" => "consume, seek or delete that subscription",
         "snapshot" => "delete that snapshot, or wait until it expires",
+        "group" => "let that group commit, or stop its members",
         "tier" => "`quorate topic get` shows what blocks the tier",
         "no_subscription" => "create a subscription",
         "transaction" => "end that transaction, or wait for its timeout",

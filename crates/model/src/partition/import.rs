@@ -171,7 +171,7 @@ impl PartitionMachine {
                 .collect(),
             staged: self.outgoing.staged().map(|(number, batch)| (number, batch.clone())).collect(),
             held: self.commits.held().clone(),
-            handled: self.jobs().handled.clone().map(Handled::without_abandoned),
+            handled: self.jobs().handled.clone().map(Handled::exported),
             schedules: self.schedules().progress.clone(),
             schedule_details: self.schedule_details().clone(),
         }

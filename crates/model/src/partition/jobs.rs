@@ -1,11 +1,10 @@
-//! Records which messages of a queue, or of its dead-letter topic, are handled. These messages are called *jobs*
-//! (docs/design/retention.md).
+//! The bitmap of a queue's handled jobs (docs/design/retention.md).
 //!
-//! An ack, a published dead letter, an expiry or a cancellation makes a message *handled*. A filter, a subscription's
-//! start or a seek only skips it. The leader *announces* the messages that aren't handled and that no subscription will
-//! deliver. When an announced message is removed, it is counted in [`Handled::removed`].
+//! An ack, a published dead letter, an expiry or a cancellation makes a job *handled*. A filter, a subscription's start
+//! or a seek only skips it. Old logs and checkpoints also have announced and abandoned jobs, which `legacy` replays.
 
 mod apply;
+mod legacy;
 mod timed;
 
 use std::ops::Range;
@@ -16,15 +15,14 @@ pub use self::timed::TimedOffsets;
 use super::rewrite::Purpose;
 use super::{OffsetSet, PartitionMachine};
 use crate::ids::{Offset, SubscriptionId};
-use crate::meta::ClusterMap;
 
-/// The size of a partition's [`Handled`] from which its leader forgets the oldest messages.
+/// The size of a partition's [`Handled`] from which its leader stops it from growing.
 pub const HANDLED_BYTES_MAX: usize = 1 << 20;
 
 /// The state of a partition's jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Jobs {
-    /// The record of handled jobs; `None` if the partition keeps none.
+    /// The bitmap of handled jobs; `None` if the partition keeps none.
     pub handled: Option<Handled>,
     /// The messages that the running rewrite leaves out, if its purpose is to free the space of a queue's jobs.
     pub freeing: Option<OffsetSet>,
@@ -33,30 +31,27 @@ pub struct Jobs {
     freed: OffsetSet,
 }
 
-/// The handled and the announced messages.
+/// The handled jobs of a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handled {
     /// All messages before this offset count as handled.
     floor: Offset,
     /// The handled messages from `floor` on.
     offsets: OffsetSet,
-    /// The offset up to which subscriptions had read when this record began. The earlier messages are assumed to be
-    /// handled, until the leader [confirms](JobsStep::Confirm) which of them really are. The confirmation sets this to
-    /// 0.
+    /// The offset up to which subscriptions had read when the bitmap began. The earlier messages count as handled until
+    /// the leader confirms the bitmap, which sets this to 0.
     pub assumed_end: Offset,
-    /// The end of the log when the topic stopped being a queue or a dead-letter topic. No later message is announced.
+    /// The end of the log when the topic stopped being a queue. No later message is unhandled.
     pub closed_at: Option<Offset>,
-    /// The unhandled messages that no subscription will deliver, with the time at which the leader noticed that.
-    pub announced: TimedOffsets,
+    /// Only for replay.
+    announced: TimedOffsets,
     /// The dead-lettered messages, by the time of their last failure.
     pub failed: TimedOffsets,
-    /// Number of announced messages that were removed.
+    /// Only for replay.
     pub removed: u64,
-    /// The latest time at which one of the removed messages was announced.
-    pub removed_announced_ms: u64,
-    /// The jobs that became unhandled again, because a subscription was deleted before it had processed them. No new
-    /// subscription gets them, because the deleted one may only have watched the queue. A checkpoint stores this field
-    /// separately, and exports leave it out.
+    /// Only for replay.
+    removed_announced_ms: u64,
+    /// Only for replay. A checkpoint stores this field separately.
     #[serde(skip)]
     pub abandoned: OffsetSet,
 }
@@ -64,10 +59,10 @@ pub struct Handled {
 /// A command that changes a partition's [`Jobs`]. A new variant needs a new command tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobsStep {
-    /// With `true`, start recording which messages are handled. With `false`, close the record at the end of the log,
+    /// With `true`, open the bitmap. With `false`, close it at the end of the log,
     /// or drop it if it is closed and retention has removed all its messages.
     Record(bool),
-    /// Change the announced messages.
+    /// Only for replay: change the announced jobs.
     Announce {
         /// The leader's wall-clock time.
         time_ms: u64,
@@ -76,7 +71,7 @@ pub enum JobsStep {
         /// Announced messages that are needed again, or were deleted.
         withdrawn: OffsetSet,
     },
-    /// Count the messages before this offset as handled, and the announced ones among them as removed.
+    /// Count the messages before this offset as handled.
     Forget(Offset),
     /// Begin a rewrite that leaves these messages out, unless one is running.
     BeginFreeing(Purpose, OffsetSet),
@@ -93,11 +88,11 @@ pub enum JobsStep {
         /// The subscriptions that the leader knew at that time, sorted.
         subscriptions: Vec<SubscriptionId>,
     },
-    /// Count the messages before [`Handled::assumed_end`] as handled, except these.
+    /// Only for replay: count the messages before [`Handled::assumed_end`] as handled, except these.
     Confirm(OffsetSet),
 }
 
-/// A command that begins the record of handled jobs if there is none, and then starts a subscription unless it has
+/// A command that opens the bitmap of handled jobs if there is none, and then starts a subscription unless it has
 /// already started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BeginRecorded {
@@ -105,8 +100,8 @@ pub struct BeginRecorded {
     pub subscription: SubscriptionId,
     /// All messages from this offset on are delivered.
     pub start: Offset,
-    /// If set, the unhandled messages before `start` are delivered too, except those that one of the listed
-    /// subscriptions will deliver.
+    /// If set, the unhandled messages before `start` are delivered too. Only old logs list subscriptions here,
+    /// whose jobs are left to them.
     pub takes_unhandled: Option<Vec<SubscriptionId>>,
 }
 
@@ -126,7 +121,7 @@ impl Handled {
         set.without(&self.offsets)
     }
 
-    /// Whether the record knows which messages were handled before it began.
+    /// Whether the leader has confirmed the bitmap.
     pub fn is_confirmed(&self) -> bool {
         self.assumed_end == Offset::ZERO
     }
@@ -136,12 +131,12 @@ impl Handled {
         self.floor.max(self.assumed_end)
     }
 
-    /// The size of the record in a checkpoint, in bytes.
+    /// The size of the bitmap in a checkpoint, in bytes.
     pub fn bytes(&self) -> usize {
         self.offsets.bytes() + self.announced.bytes() + self.failed.bytes() + self.abandoned.bytes()
     }
 
-    /// Whether the record shows that no subscription has handled a message. This is false for an abandoned job, because
+    /// Whether the bitmap shows that no subscription has handled a message. This is false for an abandoned job, because
     /// some subscription did handle it.
     pub(super) fn lacks(&self, offset: Offset) -> bool {
         offset >= self.first_unhandled()
@@ -178,12 +173,7 @@ impl Handled {
         self.failed.change(|set| set.remove_before(offset));
     }
 
-    /// The record for a backup or a mirror, in which the abandoned jobs are ordinary unhandled jobs.
-    pub(super) fn without_abandoned(self) -> Self {
-        Self { abandoned: OffsetSet::default(), ..self }
-    }
-
-    /// Drops the offsets outside `log` from a record that was imported from another partition.
+    /// Drops the offsets outside `log` from a bitmap that was imported from another partition.
     pub(super) fn clip(&mut self, log: &Range<Offset>) {
         let clip = |set: &mut OffsetSet| *set = std::mem::take(set).within(log);
         clip(&mut self.offsets);
@@ -198,20 +188,5 @@ impl PartitionMachine {
     /// The state of the partition's jobs.
     pub fn jobs(&self) -> &Jobs {
         &self.parts.jobs
-    }
-
-    /// The deleted subscriptions of a queue whose jobs the leader hasn't marked as [abandoned](Handled::abandoned) yet.
-    pub fn abandoning(&self, map: &ClusterMap) -> impl Iterator<Item = SubscriptionId> {
-        let topic = self.partition.topic;
-        let reports = map.reports_abandoned(topic) && !map.is_importing(topic) && !self.is_importing();
-        self.subscriptions.ids().take_while(move |_| reports).filter(move |id| map.has_ended(*id))
-    }
-
-    /// Whether a new subscription can be told which jobs are unhandled. That is unknown until the leader has confirmed
-    /// a new record, and has abandoned the jobs of deleted subscriptions.
-    pub fn knows_unhandled(&self, map: &ClusterMap) -> bool {
-        let is_confirmed =
-            self.parts.jobs.handled.as_ref().map_or(self.subscriptions.is_empty(), Handled::is_confirmed);
-        is_confirmed && self.abandoning(map).next().is_none()
     }
 }

@@ -65,9 +65,6 @@ fn a_message_that_a_route_failed_never_shows_as_acknowledged_even_before_ends_ar
     route(&mut log, 2, Some("refused"), false);
     let failed = Fate::Ended(End::Skipped(SkipReason::Failed));
     assert_eq!(fates(&log), [Fate::Unknown, Fate::Ended(End::Acknowledged), failed]);
-
-    let known = log.0.known_ends(ARCHIVE, FilterVersion::new("", false)).unwrap();
-    assert_eq!(known.without_skipped(known.settled_in_log(&set(0..3))), set(1..2));
 }
 
 #[test]
@@ -79,7 +76,6 @@ fn messages_acknowledged_before_the_record_of_ends_began_still_show_as_acknowled
     assert_eq!(fates(&log), [Fate::Ended(End::Acknowledged), Fate::Ended(End::Dead), Fate::Open(None)]);
     let error = log.0.subscriptions().get(ARCHIVE).unwrap().error_of_dead(Offset::new(1));
     assert_eq!(error, Some((1, "secret".to_owned())));
-    assert_eq!(log.0.dead_messages(), set(1..2));
 
     assert_eq!(log.0.subscriptions().messages_with_errors(), set(1..2));
     log.apply(&step(EndsStep::DropErrors(set(1..2))));
@@ -104,7 +100,7 @@ fn a_command_names_the_messages_whose_error_texts_it_holds() {
 }
 
 #[test]
-fn an_abandoned_job_is_unhandled_but_no_new_subscription_gets_it() {
+fn an_abandoned_job_of_an_old_log_is_unhandled_but_no_new_subscription_gets_it_even_in_a_copy() {
     let mut log = subscribed();
     assert!(log.accepts(CleanupStep::Jobs(JobsStep::Record(true))));
     log.apply(&step(EndsStep::Confirm(OffsetSet::default())));
@@ -113,6 +109,7 @@ fn an_abandoned_job_is_unhandled_but_no_new_subscription_gets_it() {
 
     let handled = log.0.jobs().handled.clone().unwrap();
     assert_eq!((handled.unhandled_of(set(0..3)), handled.abandoned), (set(0..3), set(0..1)));
+    assert_eq!(log.0.positions().handled.unwrap().unhandled_of(set(0..3)), set(1..3));
 
     let subscription = SubscriptionId::new(9);
     let begin = BeginRecorded { subscription, start: Offset::new(3), takes_unhandled: Some(Vec::new()) };

@@ -49,16 +49,16 @@ impl Broker {
             let topic = map.topic_by_id(map.partition(group.id())?.0.topic)?;
             let status = self.cluster.cleanup.of(&group, map, now_ms)?;
             let bytes = group.progress().borrow().bytes;
-            Some((topic.name.as_str(), (status, if map.cleanup(topic.id).is_queue { bytes } else { 0 })))
+            Some((status, map.cleanup(topic.id).is_queue.then_some((topic.name.as_str(), bytes))))
         });
-        let (topics, (led, queue_bytes)): (Vec<_>, (Vec<_>, Vec<_>)) = named.unzip();
+        let (led, queues): (Vec<_>, Vec<_>) = named.unzip();
         let erasure = self.cluster.cleanup.erasure(map);
         let erasure = ErasureFigures {
             is_pending: erasure.erased < map.erasure().number,
             uncompacted_replicas: self.cluster.cleanup.uncompacted_replicas.load(std::sync::atomic::Ordering::Relaxed),
             unused_blobs: erasure.unused_blobs,
         };
-        text(crate::platform::metrics::cleanup::render(&led, &topics, &queue_bytes, erasure))
+        text(crate::platform::metrics::cleanup::render(&led, &queues, erasure))
     }
 
     fn render_forecasts(&self) -> String {

@@ -1,41 +1,78 @@
-//! Enforces retention. One task per node checks the partitions led here, and proposes a segment boundary or a trim
-//! where one is due. The log start changes only by committed commands, so it is the same on every replica.
+//! Once a second, decides for each partition that this node leads what stays, and proposes the removal of the rest:
+//!
+//! ```text
+//! keep   = owed by a subscription, a snapshot or a Kafka group, or held by an export
+//!        + in a queue: not handled, or recently failed or finished
+//! remove = beyond a limit (never in a queue), or older than the kept time and not in keep
+//! ```
+//!
+//! Every decision follows from replicated state, so a new leader needs nothing from the old one.
 
+mod finished;
+mod follow_map;
+mod freeing;
+mod limits;
+mod oldest;
+mod plan;
+mod queues;
+mod trimming;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use quorate_model::{PartitionCommand, PartitionMachine, Reply, Retention};
-use tracing::{info, warn};
+use futures::FutureExt;
+use futures::stream::{self, StreamExt};
+use quorate_consensus::RaftGroup;
+use quorate_model::GroupId;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
 
-use crate::features::tier::task::closing_for_size;
-use crate::log::led_partition::{LedPartition, PartitionTask, for_led_partitions};
-use crate::platform::background::Background;
+use self::finished::RecentlyUnfinished;
+use crate::delivery::dispatch::Dispatch;
+use crate::features::rewrites::task::{RewriteState, Rewriter};
+use crate::log::led_partition::LedPartition;
+use crate::platform::background::{Background, attempt};
 use crate::platform::error::ApiError;
-use crate::platform::limits::{RETENTION_PERIOD, RETENTION_PROPOSAL_TIME};
-use crate::routing::cluster::Cluster;
+use crate::platform::limits::{GROUPS_AT_ONCE, RETENTION_PERIOD, SUBSCRIPTION_CLEANUP_PERIOD};
+
+/// Timeout of enforcing a partition's limits, which may have to count lost messages or load the tier's manifest.
+const LIMITS_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Timeout of a partition's other work in one period, so that a partition without a quorum delays no other.
+const PARTITION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Periods with an uncertain clock before a warning. Nodes that start together need a few seconds to compare clocks.
 const PERIODS_UNTIL_WARNING: u32 = 10;
 
-pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
-    let task = PartitionTask {
-        name: "retention",
-        period: RETENTION_PERIOD,
-        due: |partition| {
-            // An erasure must know of deleted messages even after a trim, so the partition first starts to track its
-            // deletions. Gaps, DeleteRecords and earlier versions delete without that. The trim follows in the next
-            // period.
-            if partition.look(PartitionMachine::has_untracked_deletions) {
-                return vec![PartitionCommand::DeleteTracked { ranges: Vec::new() }];
-            }
-            // The tier's closing of a segment is a command of its own, so that a trim that keeps failing doesn't stop
-            // it.
-            let mut commands = Vec::from_iter(closing_for_size(partition).into_iter().chain(due(partition)));
-            commands.dedup();
-            commands
-        },
-        run: |partition, command| Box::pin(propose(partition, command)),
-    };
-    for_led_partitions(tasks, cluster, task);
+struct Retainer {
+    dispatch: Arc<Dispatch>,
+    rewriter: Arc<Rewriter>,
+}
+
+/// What a leader remembers about one partition during its term.
+#[derive(Default)]
+struct RetentionState {
+    term: u64,
+    /// The version of the map, and the partition's number of subscriptions, at which the two last agreed.
+    followed: Option<(u64, usize)>,
+    recently_unfinished: RecentlyUnfinished,
+    /// When the leader last began a rewrite that frees a queue.
+    freed: Option<Instant>,
+    /// When the leader last closed a log segment for its finished messages.
+    closed: Option<Instant>,
+    rewrite: RewriteState,
+}
+
+pub(crate) fn start(tasks: &Background, dispatch: &Arc<Dispatch>, rewriter: Arc<Rewriter>) {
+    let retainer = Arc::new(Retainer { dispatch: Arc::clone(dispatch), rewriter });
+    tasks.every("retention", RETENTION_PERIOD, retainer, |retainer, states| Box::pin(retainer.pass(states)));
+
+    let cluster = &dispatch.cluster;
+    tasks.every("series_cleanup", SUBSCRIPTION_CLEANUP_PERIOD, Arc::clone(cluster), |cluster, (): &mut ()| {
+        cluster.metrics.forget_deleted_subscriptions(|name| cluster.map.current().subscription(name).is_some());
+        Box::pin(async { Ok(()) })
+    });
     tasks.every("clock_check", RETENTION_PERIOD, Arc::clone(cluster), |cluster, uncertain_periods: &mut u32| {
         *uncertain_periods = if cluster.env.is_time_uncertain() { uncertain_periods.saturating_add(1) } else { 0 };
         if *uncertain_periods == PERIODS_UNTIL_WARNING {
@@ -45,46 +82,55 @@ pub(crate) fn start(tasks: &Background, cluster: &Arc<Cluster>) {
     });
 }
 
-fn due(partition: &LedPartition<'_>) -> Option<PartitionCommand> {
-    let env = &partition.cluster.env;
-    let mut retention = partition.topic.retention;
-    // With a wrong clock, age-based retention could delete data too early.
-    retention.age_ms = retention.age_ms.filter(|_| !env.is_time_uncertain());
-    if partition.map.cleanup(partition.id.topic).is_queue {
-        // A queue's limits refuse publishers instead of removing messages. The cleanup task frees its settled messages.
-        retention = Retention::UNLIMITED;
-    }
-    partition.group.retention_due(&retention, env.wall_clock_ms())
-}
+impl Retainer {
+    /// Updates the limits at which replicas refuse publishers, and visits each partition that this node leads.
+    async fn pass(&self, states: &mut BTreeMap<GroupId, RetentionState>) -> Result<(), ApiError> {
+        let cluster = &self.dispatch.cluster;
+        let map = cluster.map.current();
+        let mut before = std::mem::take(states);
+        let mut groups = BTreeMap::new();
+        for group in cluster.router.groups().list().into_iter().filter(|group| map.partition(group.id()).is_some()) {
+            cluster.cleanup.set_queue_limits(&group, &map);
+            let leadership = group.leadership();
+            if leadership.is_self {
+                let known = before.remove(&group.id()).filter(|state| state.term == leadership.term);
+                let new = || RetentionState { term: leadership.term, ..RetentionState::default() };
+                states.insert(group.id(), known.unwrap_or_else(new));
+                groups.insert(group.id(), group);
+            }
+        }
+        cluster.cleanup.retain(|group| groups.contains_key(&group));
 
-async fn propose(partition: &LedPartition<'_>, command: PartitionCommand) -> Result<(), ApiError> {
-    if let PartitionCommand::TrimTo { offset } = command {
-        if partition.topic.retention.messages.is_some() && partition.map.cleanup(partition.id.topic).compacts {
-            // A compacted log has gaps, and only the manifest says how many messages the tier has. So the trim is
-            // checked again once the manifest is loaded.
-            let manifest = partition.group.records().manifest().await;
-            manifest.map_err(|error| ApiError::from_read(error.into(), &partition.label()))?;
-            if !matches!(due(partition), Some(PartitionCommand::TrimTo { offset: due }) if due >= offset) {
-                return Ok(());
-            }
-        }
-        partition.announce_removal(offset).await?;
+        let visits = groups.values().zip(states.values_mut()).map(|(group, state)| self.visit(group, state).boxed());
+        stream::iter(Vec::from_iter(visits)).buffer_unordered(GROUPS_AT_ONCE).count().await;
+        Ok(())
     }
-    let reply = match command {
-        PartitionCommand::TrimTo { offset } => partition.trim_and_count(offset).await?,
-        _ => partition.commit(&command, RETENTION_PROPOSAL_TIME).await?,
-    };
-    match reply {
-        Reply::LogStart(offset) if matches!(command, PartitionCommand::TrimTo { .. }) => {
-            info!(group = %partition.group.id(), log_start = %offset, "retention moved the log start");
-            // Under a high load, a trim is due in every period, and takes precedence over the closing. The open segment
-            // would then grow to the whole limit.
-            if let Some(closing @ PartitionCommand::CloseSegment) = due(partition) {
-                partition.commit(&closing, RETENTION_PROPOSAL_TIME).await?;
-            }
-        }
-        Reply::LogStart(_) | Reply::Deleted(Ok(_)) => {}
-        other => return Err(ApiError::internal(format!("unexpected answer to a command of retention: {other:?}"))),
+
+    /// Proposes what is due in one partition. A failure is retried in the next period, by the leader at that time.
+    async fn visit(&self, group: &RaftGroup, state: &mut RetentionState) {
+        let Some(led) = LedPartition::of(&self.dispatch.cluster, group) else { return };
+        let work = async {
+            // Each part runs even if the other fails, because either may be the one that frees a full disk.
+            let limited = led.enforce_limits(&self.dispatch).await;
+            let freed = timeout(PARTITION_TIMEOUT, self.free(&led, state)).await;
+            limited.and(freed.unwrap_or_else(|_| Err(led.timed_out())))
+        };
+        attempt(&led, LIMITS_TIMEOUT, Box::pin(work)).await;
     }
-    Ok(())
+
+    /// Removes what nobody has to finish, and takes the next step of a rewrite.
+    async fn free(&self, led: &LedPartition<'_>, state: &mut RetentionState) -> Result<(), ApiError> {
+        let mut blocker = None;
+        if led.follow_map(state).await? && !led.is_partial_copy() {
+            blocker = match led.map.cleanup(led.id.topic).is_queue {
+                true => Box::pin(led.free_jobs(&self.dispatch, state)).await?,
+                false => led.free_old_segments(&self.dispatch, state).await?,
+            };
+        }
+        if led.may_rewrite() {
+            blocker = Box::pin(self.rewriter.advance(led, &mut state.rewrite)).await?.or(blocker);
+        }
+        led.cluster.cleanup.update(led.group.id(), |work| work.block(blocker));
+        Ok(())
+    }
 }

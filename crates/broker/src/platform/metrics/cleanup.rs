@@ -65,12 +65,11 @@ fn is_blocked_queue(status: &CleanupStatus, bytes: u64) -> bool {
     kept_bytes >= BLOCKED_BYTES_MIN
 }
 
-/// Renders the metrics of queues, rewrites, erasure and the tier. The three slices have one entry for each partition
-/// that this node leads: its status, the name of its topic, and its size if it belongs to a queue, or else 0.
+/// Renders the metrics of queues, rewrites, erasure and the tier. Both slices have one entry for each partition that
+/// this node leads: its status, and if it belongs to a queue, the queue's name and the partition's size.
 pub(crate) fn render(
     led: &[CleanupStatus],
-    topics: &[&str],
-    queue_bytes: &[u64],
+    queues: &[Option<(&str, u64)>],
     erasure: ErasureFigures,
 ) -> Result<String, prometheus::Error> {
     let registry = Registry::new();
@@ -95,11 +94,14 @@ pub(crate) fn render(
             .set(waiting.filter_map(|it| Some(it.blocked_for?.seconds)).max().unwrap_or(0));
     }
 
+    let of_queues = || led.iter().zip(queues).filter_map(|(status, queue)| Some((status, (*queue)?)));
     let help = "The longest time for which a queue's partition led by this node couldn't free 64 MiB or more.";
     let blocked = make.gauges("queue_blocked_seconds", help, &["reason"])?;
     for reason in QUEUE_REASONS {
-        let queues = led.iter().zip(queue_bytes).filter(|(it, bytes)| is_blocked_queue(it, **bytes));
-        let waiting = queues.map(|(it, _)| it).filter(|it| it.blocked_by == reason);
+        let waiting = of_queues()
+            .filter(|(it, (_, bytes))| is_blocked_queue(it, *bytes))
+            .map(|(it, _)| it)
+            .filter(|it| it.blocked_by == reason);
         blocked
             .with_label_values(&[reason])
             .set(waiting.filter_map(|it| Some(it.blocked_for?.seconds)).max().unwrap_or(0));
@@ -112,18 +114,13 @@ pub(crate) fn render(
     let help = "Blobs that no message named at the last erasure, and that are still stored. One node counts them.";
     make.gauge("erasure_unused_blobs", help)?.set(gauge_value(erasure.unused_blobs));
 
-    let help = "Jobs that no subscription takes, and unhandled dead letters that retention removes within a day.";
+    let help = "Jobs of a queue that nobody has handled, and that no subscription takes.";
     let waiting = make.gauges("topic_unhandled_messages", help, &["topic"])?;
-    let help = "Messages of a queue or its dead-letter topic that were removed although nobody had handled them.";
-    let removed = make.counters("topic_unhandled_removed_total", help, &["topic"])?;
-    let help = "Partitions led by this node that have such messages, or have removed some in about the last week.";
+    let help = "Partitions led by this node that have such jobs.";
     let reported = make.gauges("topic_unhandled_reported_partitions", help, &["topic"])?;
-    for (status, topic) in
-        led.iter().zip(topics).filter(|(it, _)| it.settled_offset.is_some() || it.unhandled.is_some())
-    {
+    for (status, (topic, _)) in of_queues() {
         let unhandled = status.unhandled.unwrap_or_default();
         waiting.with_label_values(&[topic]).add(gauge_value(unhandled.messages));
-        removed.with_label_values(&[topic]).inc_by(unhandled.removed_messages);
         reported.with_label_values(&[topic]).add(unhandled.reported.into());
     }
 
@@ -140,7 +137,7 @@ mod tests {
         let blocked_for = Some(prost_types::Duration { seconds: 7_200, nanos: 0 });
         let status = CleanupStatus { blocked_by: reason.to_owned(), blocked_for, held_bytes, ..Default::default() };
         let erasure = ErasureFigures { is_pending: false, uncompacted_replicas: 0, unused_blobs: 0 };
-        let text = render(&[status], &["jobs"], &[bytes], erasure).expect("the metrics are valid");
+        let text = render(&[status], &[Some(("jobs", bytes))], erasure).expect("the metrics are valid");
         text.contains(&format!("queue_blocked_seconds{{reason=\"{reason}\"}} 7200"))
     }
 

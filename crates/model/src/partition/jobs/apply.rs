@@ -31,24 +31,15 @@ impl PartitionMachine {
                 let is_unmoved = seeks == self.subscriptions.seeks() || is_planted(Bug::RewriteIgnoresSeek);
                 return (is_running && are_known && is_unmoved).then(|| self.finish_freeing(index, time_ms))?;
             }
-            // A partition that is being imported gets the record of handled jobs from its source.
+            // A partition that is being imported gets the bitmap of handled jobs from its source.
             _ if self.is_importing() => return None,
             JobsStep::Record(true) => self.record_handled(),
             JobsStep::Record(false) => {
                 self.parts.jobs.handled.take_if(|handled| handled.closed_at.is_some_and(|end| end <= log.start));
                 self.parts.jobs.handled.as_mut().map(|handled| handled.closed_at.get_or_insert(log.end));
             }
-            JobsStep::Confirm(needed) => {
-                let handled = self.parts.jobs.handled.as_mut()?;
-                let assumed = handled.floor..std::mem::take(&mut handled.assumed_end).min(log.end);
-                handled.offsets |= &OffsetSet::from_iter(self.deleted.kept(assumed)).without(&needed);
-            }
-            JobsStep::Announce { time_ms, added, withdrawn } => {
-                let handled = self.parts.jobs.handled.as_mut()?;
-                handled.announced.change(|set| *set -= &withdrawn);
-                let added = handled.unhandled_of(added.within(&log)).without(&handled.announced.selected(|_| true));
-                handled.announced.add(time_ms, added);
-            }
+            JobsStep::Confirm(needed) => self.confirm_all_but(&needed)?,
+            JobsStep::Announce { time_ms, added, withdrawn } => self.announce(time_ms, added, &withdrawn)?,
             JobsStep::Forget(offset) => self.forget_jobs_before(offset.min(log.end)),
         }
 
@@ -88,19 +79,8 @@ impl PartitionMachine {
         handled.offsets |= &earlier.within(&(handled.floor..self.next_offset));
     }
 
-    /// Applies [`EndsStep::Abandon`](crate::partition::subscription::EndsStep::Abandon).
-    pub(in crate::partition) fn abandon(&mut self, subscription: SubscriptionId, mut owed: OffsetSet) {
-        let is_known = self.subscriptions.get(subscription).is_some();
-        if let Some(handled) = self.parts.jobs.handled.as_mut().filter(|_| is_known) {
-            owed &= &handled.offsets;
-            handled.offsets -= &owed;
-            handled.abandoned |= &owed;
-        }
-        self.subscriptions.end(subscription);
-    }
-
-    /// Begins the record of handled jobs, or reopens a closed record. Messages that a subscription has already read are
-    /// only assumed to be handled, because the leader must read the log to tell their acks from skips.
+    /// Opens the bitmap of handled jobs, or reopens a closed one. Messages that a subscription has already read count
+    /// as handled until the leader confirms the bitmap.
     fn record_handled(&mut self) {
         let has_lanes = !self.lanes.end_offsets().is_empty();
         let read_to = |state: &SubscriptionState| {
@@ -113,24 +93,6 @@ impl PartitionMachine {
         };
         let new = self.parts.jobs.handled.is_none().then(new);
         self.parts.jobs.handled = self.parts.jobs.handled.take().or(new).map(|it| Handled { closed_at: None, ..it });
-    }
-
-    /// Computes the values that [`Handled::removed`] and [`Handled::removed_announced_ms`] will have after a removal.
-    /// `select` reduces a set of announced messages to those that are being removed.
-    fn count_unhandled(&self, select: impl Fn(&mut OffsetSet)) -> (u64, u64) {
-        let Some(handled) = &self.parts.jobs.handled else { return (0, 0) };
-        let mut count = handled.removed;
-        let mut latest_ms = handled.removed_announced_ms;
-        for (time_ms, announced) in handled.announced.batches().filter(|_| !is_planted(Bug::RemovalUncounted)) {
-            let mut removed = handled.unhandled_of(announced.clone());
-            select(&mut removed);
-            self.deleted.ranges().for_each(|range| removed.remove_range(&range));
-            if !removed.is_empty() {
-                count = count.saturating_add(removed.len());
-                latest_ms = latest_ms.max(time_ms);
-            }
-        }
-        (count, latest_ms)
     }
 
     fn forget_jobs_before(&mut self, end: Offset) {
@@ -168,21 +130,15 @@ impl PartitionMachine {
         changed
     }
 
-    /// Builds the filter of the messages before `end` that a new subscription skips: those that are handled or
-    /// abandoned, and those that one of the subscriptions in `others` will deliver.
+    /// Builds the filter of the messages before `end` that a new subscription skips: the handled ones.
     fn handled_before(&self, end: Offset, others: &[SubscriptionId]) -> Option<OffsetFilter> {
         let handled = self.parts.jobs.handled.as_ref()?;
         let range = handled.first_unhandled().max(self.first_offset()).min(end)..end;
-        if others.is_empty() {
-            let mut listed = handled.offsets.clone();
-            listed |= &handled.abandoned;
-            return Some(OffsetFilter { listed: listed.within(&range), range, skips_listed: true });
+        if !others.is_empty() {
+            return Some(self.announced_and_not_left_to(others, handled, range));
         }
-        let announced = handled.unhandled_of(handled.announced.selected(|_| true));
-        let mut listed = announced.without(&handled.abandoned).within(&range);
-        for state in others.iter().filter_map(|id| self.subscriptions.get(*id)) {
-            state.unsettled(range.clone(), &self.deleted).for_each(|unsettled| listed.remove_range(&unsettled));
-        }
-        Some(OffsetFilter { range, listed, skips_listed: false })
+        let mut listed = handled.offsets.clone();
+        listed |= &handled.abandoned;
+        Some(OffsetFilter { listed: listed.within(&range), range, skips_listed: true })
     }
 }

@@ -1,8 +1,8 @@
 //! Tells an acknowledged message from one that a subscription has skipped (docs/design/delivery.md).
 //!
 //! An ack stores nothing but the settled position. So a settled message counts as acknowledged only if no other end is
-//! recorded for it. [`Outcomes`] records the dead, expired and cancelled messages. [`Ends`], the *record of ends*, adds
-//! the messages for which a filter or a route has failed, and the messages whose ends are unknown.
+//! recorded for it. [`Outcomes`](super::Outcomes) records the dead, expired and cancelled messages. [`Ends`], the
+//! *record of ends*, adds the messages for which a filter or a route has failed, and those whose ends are unknown.
 //!
 //! A message's *end* is the way in which its delivery has finished, such as an ack, an expiry or a skip by the filter.
 
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::outcomes::failures;
-use super::{Outcomes, Position, Settlement, Snapshot, SubscriptionState, Subscriptions};
+use super::{Position, Settlement, Snapshot, SubscriptionState, Subscriptions};
 use crate::ids::{Offset, SubscriptionId};
 use crate::partition::{OffsetSet, PartitionMachine};
 use crate::sabotage::{Bug, is_planted};
@@ -36,10 +36,9 @@ pub enum EndsStep {
         /// The filter with which the subscription reads from now on.
         filter: FilterVersion,
     },
-    /// Complete a queue's new record of handled jobs: these jobs were handled before the record began.
+    /// Confirm a queue's new bitmap of handled jobs. Only old logs list jobs here, which were handled before it began.
     Confirm(OffsetSet),
-    /// Remove a deleted subscription. The jobs that it still had to process become unhandled again, even if another
-    /// subscription has handled them.
+    /// Only for replay: remove a deleted subscription, and make the jobs that it owed unhandled again.
     Abandon {
         /// The subscription.
         subscription: SubscriptionId,
@@ -75,7 +74,7 @@ impl FilterVersion {
     }
 }
 
-/// A subscription's record of ends: the part of its [`Outcomes`] that needs feature level 6.
+/// A subscription's record of ends: the part of its [`Outcomes`](super::Outcomes) that needs feature level 6.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::partition) struct Ends {
     /// The hash of the filter that has skipped messages since `unrecorded` was last extended.
@@ -118,7 +117,7 @@ impl Unrecorded {
 impl Ends {
     /// Whether a settled message was skipped after a failure.
     pub(super) fn has_failed(&self, offset: Offset) -> bool {
-        self.failed.contains(offset) && !is_planted(Bug::FailureUnrecorded)
+        self.failed.contains(offset)
     }
 
     /// Whether a message was settled while the record was incomplete.
@@ -304,17 +303,6 @@ impl PartitionMachine {
         self.missed_ends(subscription, filter).is_some_and(|incomplete| offset < incomplete.end)
     }
 
-    /// Copies all that a subscription has recorded about the ends of its messages, as if `filter` had just been noted.
-    pub fn known_ends(&self, subscription: SubscriptionId, filter: FilterVersion) -> Option<KnownEnds> {
-        let mut state = self.subscriptions.get(subscription)?.clone();
-        state.note_filter(filter, self.missed_ends(subscription, filter));
-
-        let outcomes = Arc::unwrap_or_clone(state.outcomes.take()?);
-        let ends = outcomes.ends.clone()?;
-        let maybe_skipped = ends.unrecorded.filter(|it| it.extent.may_have_skips);
-        Some(KnownEnds { settled: state.settled_positions(), state, outcomes, failed: ends.failed, maybe_skipped })
-    }
-
     /// A subscription's state for a backup or a mirror. Their format has no [`Ends`], so this translates the record
     /// into fields of feature level 5. That way, no skipped message shows as acknowledged in the copy. If `filter` is
     /// `None`, only the stored record is translated, without the ends that it has missed.
@@ -336,60 +324,5 @@ impl PartitionMachine {
         outcomes.complete_from = outcomes.complete_from.max(unrecorded_end);
         state.skip(&ends.failed, &self.deleted);
         Some(state)
-    }
-}
-
-/// The ends of one subscription's messages at one moment. When a queue begins its record of handled jobs, the leader
-/// uses these to find the jobs that were handled earlier.
-#[derive(Clone, Debug)]
-pub struct KnownEnds {
-    state: SubscriptionState,
-    settled: Snapshot,
-    outcomes: Outcomes,
-    failed: OffsetSet,
-    maybe_skipped: Option<Unrecorded>,
-}
-
-impl KnownEnds {
-    /// The messages that count as handled whatever the filter says: those that expired, were cancelled, or became dead
-    /// letters that are published.
-    pub fn handled_without_acknowledgement(&self) -> OffsetSet {
-        let mut handled = self.outcomes.dead.clone().without(&self.unsent_letters());
-        handled |= &self.outcomes.expired;
-        handled |= &self.outcomes.cancelled;
-        handled
-    }
-
-    /// Whether a message is settled, and wasn't skipped by a snapshot or an earlier filter.
-    pub fn has_settled(&self, position: Position) -> bool {
-        self.settled.is_settled(position) && !self.maybe_skipped.as_ref().is_some_and(|it| it.covers(position))
-    }
-
-    /// Returns those of `messages` for which [`KnownEnds::has_settled`] is true, assuming that none of them has a
-    /// priority or a delay.
-    pub fn settled_in_log(&self, messages: &OffsetSet) -> OffsetSet {
-        let mut unsettled = messages.clone();
-        self.settled.settled_in_log().for_each(|offsets| unsettled.remove_range(&offsets));
-
-        let mut settled = messages.clone().without(&unsettled);
-        if let Some(Unrecorded { settled: maybe_skipped, extent }) = &self.maybe_skipped {
-            maybe_skipped.settled_in_log().for_each(|it| settled.remove_range(&(it.start..it.end.min(extent.end))));
-        }
-        settled
-    }
-
-    /// Removes the messages that are known to be skipped, or whose dead letters aren't published, from a set of settled
-    /// messages. Each remaining message is handled if the filter matches it.
-    #[must_use]
-    pub fn without_skipped(&self, mut settled: OffsetSet) -> OffsetSet {
-        settled.remove_before(self.state.start.max(self.outcomes.complete_from));
-        if let Some(skipped) = &self.state.skipped {
-            skipped.apply(&mut settled);
-        }
-        settled.without(&self.failed).without(&self.unsent_letters())
-    }
-
-    fn unsent_letters(&self) -> OffsetSet {
-        self.state.outbox.letters().map(|(_, letter)| letter.offset..letter.offset.next()).collect()
     }
 }

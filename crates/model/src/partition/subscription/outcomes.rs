@@ -189,15 +189,6 @@ impl SubscriptionState {
 }
 
 impl PartitionMachine {
-    /// The messages that any subscription has recorded as dead. A seek clears its subscription's record.
-    pub fn dead_messages(&self) -> OffsetSet {
-        let mut dead = OffsetSet::default();
-        for outcomes in self.subscriptions.states.values().filter_map(|state| state.outcomes.as_ref()) {
-            dead |= &outcomes.dead;
-        }
-        dead
-    }
-
     /// Whether a further message may be cancelled.
     pub fn has_room_for_cancellations(&self) -> bool {
         let skipped = self.subscriptions.states.values().filter_map(|state| state.skipped.as_ref());

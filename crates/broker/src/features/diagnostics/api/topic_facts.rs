@@ -56,16 +56,9 @@ impl Session {
                 let time_ms = u64::try_from(time.seconds).unwrap_or(0).saturating_mul(1_000);
                 Duration::from_millis(time_ms.saturating_sub(self.now_ms()))
             };
-            let unhandled = it.unhandled.filter(|it| it.reported).map(|it| diagnosis::UnhandledFacts {
-                is_queue: self.cluster.map.current().cleanup(topic.id).is_queue,
-                waiting: it.messages,
-                abandoned: it.abandoned_messages,
-                removed_in: it.removal_time.map(until),
-                removed: it.removed_messages,
-            });
 
             Some(diagnosis::CleanupFacts {
-                unhandled,
+                unhandled: it.unhandled.filter(|it| it.reported).map_or(0, |it| it.messages),
                 oldest_due_in: it.oldest_due_time.map(until),
                 oldest_attempts: it.oldest_attempts,
                 held_bytes: it.held_bytes,
@@ -77,6 +70,8 @@ impl Session {
                 is_requested: it.requested,
                 why: if it.blocker.is_empty() {
                     it.why
+                } else if it.blocked_by == "group" {
+                    format!("consumer group {} has yet to commit its oldest message", it.blocker)
                 } else {
                     format!("{} {} needs a message{at}", it.blocked_by, it.blocker)
                 },

@@ -19,7 +19,7 @@ use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{Offset, PartitionCommand};
 use tokio::time::Instant;
 
-use super::{CleanupState, LedPartition};
+use super::{LedPartition, RewriteState};
 use crate::platform::error::ApiError;
 
 /// The time for which a search reads the log in one period of the cleanup.
@@ -71,7 +71,7 @@ impl LedPartition<'_> {
     pub(super) async fn search_leftovers(
         &self,
         erasure: u64,
-        state: &mut CleanupState,
+        state: &mut RewriteState,
     ) -> Result<SearchResult, ApiError> {
         if self.look(|machine| machine.first_offset() == Offset::ZERO && machine.rewrites().count == 0) {
             // Neither a trim nor a rewrite has ever removed a message.

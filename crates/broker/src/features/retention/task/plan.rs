@@ -1,16 +1,29 @@
 //! Decides how far a partition may free its settled messages, and whether it trims, rewrites or waits for that.
 //!
-//! The functions here read no clock and no partition. `queues` collects their inputs, and acts on the results.
+//! The functions here read no clock and no partition. Their callers collect the inputs, and act on the results.
 //!
 //! A *trim* removes whole segments from the start of the log. A *rewrite* can also remove messages from the middle, but
 //! has to copy all others to a new log.
 
 use quorate_model::Offset;
 
-use crate::features::cleanup::engine::Blocker;
+use crate::features::retention::engine::Blocker;
 
 /// An offset after every message. It stands for "no such message" where the lowest of several offsets is wanted.
 pub(super) const END: Offset = Offset::new(u64::MAX);
+
+/// For how long a queue that is short of space keeps a finished job, so that a client that waits for it sees its end.
+const SHORT_KEPT_MS: u64 = 5_000;
+
+/// How much room a queue has left for finished jobs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Space {
+    Ample,
+    /// The queue has reached half of a limit, or a replica's disk is near its reserve.
+    Short,
+    /// A replica's disk has reached its reserve.
+    Exhausted,
+}
 
 /// The limits on age that settled messages must have reached before they are removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,26 +55,28 @@ pub(super) struct FirstKept {
 /// The way in which a partition frees space in this period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QueueStep {
-    /// Whole log segments at the start of the log can be removed.
-    Trim,
+    /// Whole log segments at the start of the log can be removed, up to this offset.
+    Trim(Offset),
     /// The log segments before this offset could be removed, but their deduplication ids are still needed.
     WaitForDeduplication(Offset),
     /// No log segment can be removed, so only a rewrite could free space.
     ConsiderRewrite,
 }
 
+impl Space {
+    /// For how long a queue with this kept time keeps finished jobs now.
+    pub(super) fn shortened(self, kept_ms: u64) -> u64 {
+        match self {
+            Self::Ample => kept_ms,
+            Self::Short => kept_ms.min(SHORT_KEPT_MS),
+            Self::Exhausted => 0,
+        }
+    }
+}
+
 impl RemovalTimes {
-    /// `topic_ms` is for how long the topic keeps acknowledged messages. That time is given up if space `is_short`,
-    /// whereas `subscriptions_ms`, for which Pub/Sub subscriptions keep them, always applies. `now_ms` is `None` while
-    /// the clock is uncertain, and no message is old then.
-    pub(super) fn of(
-        topic_ms: u64,
-        subscriptions_ms: u64,
-        is_short: bool,
-        now_ms: Option<u64>,
-        purgeable_until_ms: u64,
-    ) -> Self {
-        let kept_ms = if is_short { subscriptions_ms } else { topic_ms.max(subscriptions_ms) };
+    /// `now_ms` is `None` while the clock is uncertain, and no message is old then.
+    pub(super) fn of(kept_ms: u64, now_ms: Option<u64>, purgeable_until_ms: u64) -> Self {
         let old_ms = if kept_ms == 0 { u64::MAX } else { now_ms.map_or(0, |now| now.saturating_sub(kept_ms)) };
         Self { kept_ms, old_ms, until_ms: old_ms.min(purgeable_until_ms) }
     }
@@ -85,10 +100,11 @@ impl FirstKept {
 
     /// The reason that the status gives for keeping the oldest message. `of_settled` is the reason for the message at
     /// the settled offset. Failed and finished jobs have no reason of their own, because they go after a while.
-    pub(super) fn blocker(self, of_settled: Option<Blocker>) -> Option<Blocker> {
+    pub(super) fn blocker(self, of_settled: Option<Blocker>, has_consumer: bool) -> Option<Blocker> {
         match self.deliverable_or_exported() {
             oldest if oldest == self.settled => of_settled,
-            oldest if oldest == self.unhandled => Some(Blocker::Unhandled),
+            oldest if oldest == self.unhandled && has_consumer => Some(Blocker::Unhandled),
+            oldest if oldest == self.unhandled => Some(Blocker::NoSubscription),
             oldest if oldest < self.deliverable() => Some(Blocker::Export),
             _ => of_settled,
         }
@@ -103,8 +119,8 @@ impl QueueStep {
         times: RemovalTimes,
         last_end_before: impl Fn(Offset, u64) -> Option<Offset>,
     ) -> Self {
-        if last_end_before(first.any(), times.until_ms).is_some() {
-            return Self::Trim;
+        if let Some(end) = last_end_before(first.any(), times.until_ms) {
+            return Self::Trim(end);
         }
         last_end_before(first.any(), times.old_ms).map_or(Self::ConsiderRewrite, Self::WaitForDeduplication)
     }
@@ -126,27 +142,25 @@ mod tests {
     }
 
     #[test]
-    fn lack_of_space_ends_the_topics_retention_of_settled_messages_but_not_that_of_a_subscription() {
-        let old_ms = |subscriptions_ms: u64, is_short: bool| {
-            RemovalTimes::of(300, subscriptions_ms, is_short, Some(1_000), u64::MAX).old_ms
-        };
+    fn lack_of_space_shortens_the_kept_time_to_seconds_and_only_a_full_disk_ends_it() {
+        let shortened = |kept_ms: u64| [Space::Ample, Space::Short, Space::Exhausted].map(|it| it.shortened(kept_ms));
 
-        assert_eq!([old_ms(0, false), old_ms(100, false), old_ms(400, false)], [700, 700, 600]);
-        assert_eq!([old_ms(0, true), old_ms(100, true)], [u64::MAX, 900]);
+        assert_eq!(shortened(3_600_000), [3_600_000, SHORT_KEPT_MS, 0]);
+        assert_eq!(shortened(300), [300, 300, 0]);
     }
 
     #[test]
     fn uncertain_clock_and_deduplication_window_delay_the_removal_of_settled_messages() {
-        let uncertain = RemovalTimes::of(300, 0, false, None, u64::MAX);
+        let uncertain = RemovalTimes::of(300, None, u64::MAX);
         assert_eq!(uncertain, RemovalTimes { kept_ms: 300, old_ms: 0, until_ms: 0 });
 
-        let deduplicating = RemovalTimes::of(300, 0, false, Some(1_000), 500);
+        let deduplicating = RemovalTimes::of(300, Some(1_000), 500);
         assert_eq!(deduplicating, RemovalTimes { kept_ms: 300, old_ms: 700, until_ms: 500 });
     }
 
     #[test]
     fn settled_segment_is_trimmed_once_it_is_old_and_outside_the_deduplication_window() {
-        assert_eq!(step(SETTLED, 1_000, 1_000), QueueStep::Trim);
+        assert_eq!(step(SETTLED, 1_000, 1_000), QueueStep::Trim(SEGMENT_END));
         assert_eq!(step(SETTLED, 1_000, 999), QueueStep::WaitForDeduplication(SEGMENT_END));
         assert_eq!(step(SETTLED, 999, 999), QueueStep::ConsiderRewrite);
     }
@@ -167,7 +181,7 @@ mod tests {
     #[test]
     fn status_names_an_unhandled_job_or_an_export_only_if_it_is_before_the_settled_offset() {
         let subscription = Some(Blocker::Subscription("workers".to_owned()));
-        let blocker = |first: FirstKept| first.blocker(subscription.clone());
+        let blocker = |first: FirstKept| first.blocker(subscription.clone(), true);
 
         assert_eq!(blocker(FirstKept { unhandled: EARLY, exported: EARLY, ..SETTLED }), Some(Blocker::Unhandled));
         assert_eq!(blocker(FirstKept { exported: EARLY, ..SETTLED }), Some(Blocker::Export));

@@ -13,6 +13,7 @@ use quorate_model::{Offset, RecordBatch};
 use quorate_storage::{Pacer, Urgency};
 
 use super::LedPartition;
+use crate::delivery::dispatch::Dispatch;
 use crate::platform::error::ApiError;
 use crate::platform::rate_limiter::RateLimiter;
 use crate::platform::yielding::pace_decompression;
@@ -31,6 +32,7 @@ const FREEING_URGENCY: f64 = 0.75;
 /// One attempt at the rewrite that is running.
 pub(super) struct Attempt<'a> {
     pub(super) led: &'a LedPartition<'a>,
+    pub(super) dispatch: &'a Dispatch,
     pub(super) rewrite: Rewrite,
     /// The messages that the rewrite leaves out, if it frees a queue.
     pub(super) freed: Option<OffsetSet>,

@@ -4,7 +4,9 @@
 
 use std::ops::Range;
 
+use quorate_model::partition::OffsetSet;
 use quorate_model::partition::block::{BlockBuilder, CopiedBatch};
+use quorate_model::partition::jobs::JobsStep;
 use quorate_model::partition::rewrite::{CleanupStep, RewriteKind};
 use quorate_model::partition::streams::StreamKey;
 use quorate_model::sabotage::{Bug, is_planted};
@@ -14,15 +16,15 @@ use tracing::{debug, error};
 
 use super::scan::{Attempt, OldPart};
 use super::verifying::Verdict;
-use super::{Cleaner, LedPartition};
+use super::{LedPartition, Rewriter};
 use crate::platform::error::ApiError;
 use crate::platform::rate_limiter::RateLimiter;
 use crate::routing::batch_parts::corrupt;
 
 /// An estimate of the additional bytes that a surviving record takes if it becomes a batch of its own.
-const SURVIVOR_OVERHEAD_BYTES: u64 = 20;
+pub(crate) const SURVIVOR_OVERHEAD_BYTES: u64 = 20;
 
-impl Cleaner {
+impl Rewriter {
     /// Continues the partition's rewrite at its cursor, and ends it. After an error, a later attempt continues.
     pub(super) async fn rewrite(&self, led: &LedPartition<'_>) -> Result<(), ApiError> {
         let Some(attempt) = self.begin_attempt(led).await? else { return Ok(()) };
@@ -38,7 +40,12 @@ impl Cleaner {
 
         let bytes = attempt.bytes_to_copy(offsets.as_ref());
         let lacks_space = led.node_without_space(bytes).await.is_some();
-        self.states.lock().entry(led.group.id()).and_modify(|it| it.lacks_bytes = lacks_space.then_some(bytes));
+        let waits_for = (lacks_space && attempt.freed.is_none()).then_some(bytes);
+        self.cluster.cleanup.update(led.group.id(), |work| work.lacks_bytes = waits_for);
+        if lacks_space && attempt.freed.is_some() {
+            // The survivors were fixed when the rewrite began. A later rewrite copies fewer, as more jobs are finished.
+            return led.propose(CleanupStep::Abort { generation: attempt.rewrite.generation, has_failed: false }).await;
+        }
         if lacks_space {
             return Ok(());
         }
@@ -75,6 +82,7 @@ impl Cleaner {
         let has_waiting_queue = &self.has_waiting_queue;
         Ok(Some(Attempt {
             led,
+            dispatch: &self.dispatch,
             rewrite,
             freed,
             compacts_before,
@@ -95,9 +103,8 @@ impl Cleaner {
         match verdict {
             Verdict::Correct { tombstones, lost } => {
                 let time_ms = led.cluster.env.wall_clock_ms();
-                let state = self.states.lock().get(&led.group.id()).filter(|it| it.term == attempt.term).cloned();
                 let step = match &attempt.freed {
-                    Some(freed) => led.end_of_freeing(state.unwrap_or_default(), generation, freed).await?,
+                    Some(freed) => self.end_of_freeing(led, generation, freed).await?,
                     None => CleanupStep::Finish { generation, time_ms, tombstones, lost },
                 };
                 let is_finished = !matches!(step, CleanupStep::Abort { .. });
@@ -117,6 +124,34 @@ impl Cleaner {
             }
         }
         Ok(())
+    }
+
+    /// The step that ends a rewrite whose copies lack the `freed` jobs of a queue. The step aborts the rewrite if one
+    /// of them must stay after all, as after a seek.
+    async fn end_of_freeing(
+        &self,
+        led: &LedPartition<'_>,
+        generation: u64,
+        freed: &OffsetSet,
+    ) -> Result<CleanupStep, ApiError> {
+        let newest = led.with_newest_map().await.ok_or_else(|| self.cluster.no_metadata_leader())?;
+        let topic = led.id.topic;
+        let mut subscriptions = led.look(|machine| Vec::from_iter(machine.subscriptions().ids()));
+        subscriptions.sort();
+        // A subscription that takes the unhandled jobs doesn't owe them until it has begun.
+        let have_begun = newest.is_copy()
+            || newest.map.subscriptions_of(topic).iter().all(|info| subscriptions.binary_search(&info.id).is_ok());
+
+        let owed = self.dispatch.owed_by_all(&newest).await?;
+        let mut kept = if newest.map.keeps_unhandled(topic) { led.unhandled_of(freed) } else { OffsetSet::default() };
+        kept |= &owed.union();
+        kept &= freed;
+        if !kept.is_empty() || !have_begun || !newest.map.cleanup(topic).is_queue || newest.is_partial_copy() {
+            return Ok(CleanupStep::Abort { generation, has_failed: false });
+        }
+
+        let time_ms = self.cluster.env.wall_clock_ms();
+        Ok(CleanupStep::Jobs(JobsStep::FinishFreeing { generation, time_ms, seeks: owed.seeks, subscriptions }))
     }
 }
 

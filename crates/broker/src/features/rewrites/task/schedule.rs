@@ -15,8 +15,8 @@ use tracing::{debug, info};
 
 use super::leftovers::SearchResult;
 use super::rewrite_plan::{LogFacts, RewritePlan, plan_rewrite};
-use super::{Cleaner, CleanupState, LedPartition};
-use crate::features::cleanup::engine::Blocker;
+use super::{LedPartition, RewriteState, Rewriter};
+use crate::features::retention::engine::Blocker;
 use crate::platform::error::ApiError;
 use crate::routing::status::status_of;
 
@@ -27,14 +27,15 @@ const OUTBOX_WAIT_MS: u64 = 5_000;
 const REPLACEMENT_IDLE_MAX: Duration = Duration::from_secs(20 * 60);
 const REPLACEMENT_IDLE_IN_ERASURE_MAX: Duration = Duration::from_secs(60);
 
-impl Cleaner {
+impl Rewriter {
     /// Takes the next step of a partition's rewrite. Returns the reason why the rewrite waits, if it does.
-    pub(super) async fn advance_rewrite(
+    pub(crate) async fn advance(
         &self,
         led: &LedPartition<'_>,
-        state: &mut CleanupState,
+        state: &mut RewriteState,
     ) -> Result<Option<Blocker>, ApiError> {
         let requests = led.map.rewrite_requests(led.id.topic, led.group.id());
+        led.drop_error_texts().await?;
         if led.has_to_track_staged() {
             led.propose(CleanupStep::TrackStaged).await?;
         }
@@ -56,16 +57,16 @@ impl Cleaner {
             return Ok(None);
         }
         if rewrite.purpose.compacts
-            && let Some(blocker) = led.compaction_blocker(&rewrite, state).await?
+            && let Some(blocker) = led.compaction_blocker(&rewrite, &self.dispatch).await?
         {
             // The worker must not choose the survivors while the compaction is made partial.
             let may_limit = !self.ready.lock().iter().any(|it| it.id() == led.group.id());
-            if !led.end_wait(&rewrite, &blocker, may_limit, state).await? {
+            if !led.end_wait(&rewrite, &blocker, may_limit, &self.dispatch, state).await? {
                 return Ok(Some(blocker));
             }
         }
 
-        let lacks_bytes = self.states.lock().get(&led.group.id()).and_then(|it| it.lacks_bytes);
+        let lacks_bytes = self.cluster.cleanup.update(led.group.id(), |work| work.lacks_bytes);
         let blocker =
             if led.group.progress().borrow().stable < rewrite.end && !is_planted(Bug::RewriteIgnoresOpenTransaction) {
                 Some(Blocker::Transaction)
@@ -89,7 +90,7 @@ impl Cleaner {
 }
 
 impl LedPartition<'_> {
-    pub(super) fn running(&self) -> Option<Rewrite> {
+    pub(crate) fn running(&self) -> Option<Rewrite> {
         self.look(|machine| machine.rewrites().running.clone())
     }
 
@@ -108,7 +109,7 @@ impl LedPartition<'_> {
         &self,
         rewrite: &Rewrite,
         requests: Requests,
-        state: &mut CleanupState,
+        state: &mut RewriteState,
     ) -> Result<Option<Blocker>, ApiError> {
         let progress = (rewrite.generation, rewrite.cursor);
         let known = state.replaced.filter(|(known, _)| *known == progress);
@@ -138,7 +139,7 @@ impl LedPartition<'_> {
     }
 
     /// Begins a rewrite if the log or an operator's request needs one. Otherwise marks the requests as fulfilled.
-    async fn begin_if_due(&self, requests: Requests, state: &mut CleanupState) -> Result<(), ApiError> {
+    async fn begin_if_due(&self, requests: Requests, state: &mut RewriteState) -> Result<(), ApiError> {
         let fulfilled = self.look(|machine| machine.rewrites().fulfilled);
         let erases = requests.erasure > fulfilled.erasure;
         let is_asked = requests.compaction > fulfilled.compaction;
@@ -231,9 +232,9 @@ impl LedPartition<'_> {
     }
 
     /// Checks whether the leader and a majority of the replicas have the space for `bytes`. If not, returns a node that
-    /// lacks it. The leader may use half of its disk's reserve, so that a full node can recover. A follower takes no
-    /// copies below its reserve, and later gets a snapshot instead.
-    pub(super) async fn node_without_space(&self, bytes: u64) -> Option<NodeId> {
+    /// lacks it. A rewrite may use half of a disk's reserve, so that a full node can recover. Below level 7, a follower
+    /// may run 0.5.0, which takes no copies below its reserve.
+    pub(crate) async fn node_without_space(&self, bytes: u64) -> Option<NodeId> {
         let members = self.group.members();
         let lacks = members.iter().map(async |replica| {
             let is_leader = replica.node == self.cluster.node;
@@ -243,7 +244,8 @@ impl LedPartition<'_> {
                     .await
                     .map(|it| DiskSpace { total: it.disk_bytes, free: it.disk_free_bytes })?,
             };
-            let reserve = if is_leader { space.reserve() / 2 } else { space.reserve() };
+            let may_use_reserve = is_leader || self.map.writable_level() >= 7;
+            let reserve = if may_use_reserve { space.reserve() / 2 } else { space.reserve() };
             (space.total > 0 && space.free.saturating_sub(reserve) < bytes).then_some(replica.node)
         });
         let lacking: Vec<NodeId> = join_all(lacks.collect::<Vec<_>>()).await.into_iter().flatten().collect();

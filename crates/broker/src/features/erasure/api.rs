@@ -1,14 +1,11 @@
-//! The operators' requests to compact a topic and to erase deleted messages.
+//! The operators' requests to erase deleted messages.
 
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
-use quorate_model::access::Permission;
 use quorate_model::limits::REQUEST_ID_BYTES_MAX;
-use quorate_model::meta::cleanup::{CleanupChange, CleanupCommand};
-use quorate_model::meta::deduplication::TopicCommand;
-use quorate_model::meta::topic_options::TopicOptions;
-use quorate_model::{MetaCommand, Reason, TopicChange, TopicName};
+use quorate_model::meta::cleanup::CleanupCommand;
+use quorate_model::{MetaCommand, Reason};
 use quorate_proto::v1;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -21,8 +18,6 @@ use crate::session::Session;
 use crate::session::operations::unary_operations;
 
 unary_operations! {
-    /// Asks the partitions of a compacted topic to compact now.
-    compact_topic(CompactTopicRequest) -> CompactTopicResponse = handle_compact_topic;
     /// Starts an erasure of all deleted messages.
     erase_cluster(EraseClusterRequest) -> EraseClusterResponse = handle_erase_cluster;
     /// Returns the last erasure, and how far each node is.
@@ -30,22 +25,6 @@ unary_operations! {
 }
 
 impl Session {
-    async fn handle_compact_topic(
-        &self,
-        request: v1::CompactTopicRequest,
-        deadline: Deadline,
-    ) -> Result<v1::CompactTopicResponse, ApiError> {
-        let cleanup = Some(CleanupChange { compacts: Some(true), compacts_now: true, ..CleanupChange::default() });
-        let name = TopicName::parse(&request.name)?;
-        self.check_compaction_of_dead_letters(&name, cleanup).await?;
-
-        let update = TopicCommand::Update(TopicChange::new(name));
-        self.change(&update.with_options(TopicOptions { cleanup, ..TopicOptions::default() }), deadline).await?;
-        // A caller may poll the partitions' status next, so every leader must know the request before the response.
-        self.cluster.wait_for_all_maps(deadline).await;
-        Ok(v1::CompactTopicResponse {})
-    }
-
     async fn handle_erase_cluster(
         &self,
         request: v1::EraseClusterRequest,
@@ -87,14 +66,5 @@ impl Session {
             every: erasure.every_ms.and_then(|ms| Duration::from_millis(ms).try_into().ok()),
             nodes: stream::iter(nodes).map(of_node).buffered(PEER_CALLS_AT_ONCE).collect().await,
         })
-    }
-
-    /// Removes the name of the blocking subscription or snapshot from a partition's status, if the caller may not see
-    /// that name. A caller who may delete the topic sees every name.
-    pub(crate) fn visible_cleanup(&self, topic: &str, mut status: v1::CleanupStatus) -> v1::CleanupStatus {
-        if !self.may(Permission::SubscriptionsGet, &status.blocker) && !self.may(Permission::TopicsDelete, topic) {
-            status.blocker.clear();
-        }
-        status
     }
 }

@@ -4,15 +4,18 @@
 use std::time::Duration;
 
 use quorate_model::Offset;
-use quorate_model::meta::unhandled::Unhandled;
 use quorate_model::partition::OffsetSet;
 use quorate_model::partition::jobs::JobsStep;
 use quorate_model::partition::rewrite::{CleanupStep, Purpose};
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::usage::Usage;
-use super::{CleanupState, LedPartition};
+use super::RetentionState;
+use super::plan::END;
+use super::queues::StoredJobs;
+use crate::features::retention::engine::Blocker;
+use crate::features::rewrites::task::SURVIVOR_OVERHEAD_BYTES;
+use crate::log::led_partition::LedPartition;
 use crate::platform::error::ApiError;
 
 /// A rewrite that frees this many bytes begins at once.
@@ -49,51 +52,62 @@ fn is_freeing_due(freed_bytes: u64, oldest_age: Option<Duration>, since_last: Op
 }
 
 impl LedPartition<'_> {
-    /// Begins a rewrite if that would free half of the partition's bytes. If the topic allows no rewrite, returns the
-    /// bytes that stay for that reason, and otherwise 0.
+    /// Begins a rewrite if that would free half of the partition's bytes. Returns a blocker if a disk lacks the space.
     pub(super) async fn begin_freeing_if_due(
         &self,
-        state: &mut CleanupState,
-        usage: &Usage,
-        Unneeded { mut offsets, oldest_kept, old_ms, is_short }: Unneeded,
-    ) -> Result<u64, ApiError> {
-        let before = offsets.count(&(Offset::ZERO..oldest_kept));
-        let stored_bytes = usage.bytes_of(&usage.present);
-        let freed_bytes =
-            |offsets: &OffsetSet| usage.bytes_of(&offsets.clone().within(&(oldest_kept..Offset::new(u64::MAX))));
-        let bytes = freed_bytes(&offsets);
-        let enough = bytes_worth_a_rewrite(stored_bytes, is_short);
+        state: &mut RetentionState,
+        stored: &StoredJobs,
+        unneeded: Unneeded,
+    ) -> Result<Option<Blocker>, ApiError> {
+        let freeable = self.worth_freeing(stored, &unneeded).await;
+        let has_tier = self.map.local_retention(self.id.topic).is_some() || self.look(|it| it.tier().is_used());
+        let may_rewrite = !self.id.topic.is_keyed() && !has_tier;
+        let held_bytes = freeable.as_ref().filter(|_| !may_rewrite).map_or(0, |(_, bytes)| *bytes);
+        self.cluster.cleanup.update(self.group.id(), |work| work.held_bytes = held_bytes);
+        let Some((mut offsets, bytes)) = freeable.filter(|_| may_rewrite) else { return Ok(None) };
+
+        let now_ms = self.cluster.env.wall_clock_ms();
+        let oldest = self.cluster.message_times.of(self.group, unneeded.oldest_kept).await;
+        let oldest_age = oldest.map(|it| Duration::from_millis(now_ms.abs_diff(it.appended_ms)));
+        let requests = self.map.rewrite_requests(self.id.topic, self.group.id());
+        let has_other_work = self.look(|it| it.has_given_up(requests) || requests.is_beyond(it.rewrites().fulfilled));
+        if has_other_work || !is_freeing_due(bytes, oldest_age, state.freed.map(|at| at.elapsed())) {
+            return Ok(None);
+        }
+
+        // A rewrite that lacks space is aborted. The margin covers the difference between this estimate and its own.
+        let survivors = stored.all.clone().without(&offsets);
+        let copied_bytes = stored.bytes_of(&survivors) / 8 * 9 + survivors.len() * SURVIVOR_OVERHEAD_BYTES;
+        if let Some(node) = self.node_without_space(copied_bytes).await {
+            return Ok(Some(Blocker::Disk(copied_bytes, node)));
+        }
+
+        state.freed = Some(Instant::now());
+        offsets.compress();
+        let purpose = Purpose { time_ms: now_ms, ..Purpose::default() };
+        self.propose(CleanupStep::Jobs(JobsStep::BeginFreeing(purpose, offsets))).await?;
+        debug!(partition = self.label(), bytes, "a rewrite begins that frees finished jobs");
+        Ok(None)
+    }
+
+    /// The unneeded jobs that are old enough, and the bytes of those that no trim will free. `None` if they aren't worth
+    /// a rewrite.
+    async fn worth_freeing(&self, stored: &StoredJobs, unneeded: &Unneeded) -> Option<(OffsetSet, u64)> {
+        let Unneeded { ref offsets, oldest_kept, old_ms, is_short } = *unneeded;
+        let freed_bytes = |offsets: &OffsetSet| stored.bytes_of(&offsets.clone().within(&(oldest_kept..END)));
+        let bytes = freed_bytes(offsets);
+        let enough = bytes_worth_a_rewrite(stored.bytes_of(&stored.all), is_short);
         if bytes < enough || self.running().is_some() {
-            return Ok(0);
+            return None;
         }
 
         // Only the old messages may be freed, and they alone must still be worth the rewrite.
+        let before = offsets.count(&(Offset::ZERO..oldest_kept));
         let fewest = u128::from(offsets.len() - before) * u128::from(enough) / u128::from(bytes);
         let fewest = before + u64::try_from(fewest).unwrap_or(0).max(1);
-        let Some(end) = self.end_of_old(&offsets, fewest, old_ms).await else { return Ok(0) };
-        offsets = offsets.within(&(Offset::ZERO..end));
-        let bytes = freed_bytes(&offsets);
-
-        let has_tier = self.map.local_retention(self.id.topic).is_some() || self.look(|it| it.tier().is_used());
-        if self.id.topic.is_keyed() || has_tier {
-            return Ok(bytes);
-        }
-
-        let now_ms = self.cluster.env.wall_clock_ms();
-        let oldest = self.cluster.message_times.of(self.group, oldest_kept).await;
-        let oldest_age = oldest.map(|it| Duration::from_millis(now_ms.abs_diff(it.appended_ms)));
-        let is_due = is_freeing_due(bytes, oldest_age, state.freed.map(|at| at.elapsed()));
-        let requests = self.map.rewrite_requests(self.id.topic, self.group.id());
-        let has_other_work = self.look(|it| it.has_given_up(requests) || requests.is_beyond(it.rewrites().fulfilled));
-
-        if is_due && !has_other_work {
-            state.freed = Some(Instant::now());
-            offsets.compress();
-            let purpose = Purpose { time_ms: now_ms, ..Purpose::default() };
-            self.propose(CleanupStep::Jobs(JobsStep::BeginFreeing(purpose, offsets))).await?;
-            debug!(partition = self.label(), bytes, "a rewrite begins that frees acknowledged messages");
-        }
-        Ok(0)
+        let old = offsets.clone().within(&(Offset::ZERO..self.end_of_old(offsets, fewest, old_ms).await?));
+        let bytes = freed_bytes(&old);
+        Some((old, bytes))
     }
 
     /// Finds the messages among `offsets` that were appended until `old_ms`, by a binary search. Returns the offset
@@ -116,40 +130,6 @@ impl LedPartition<'_> {
             *if are_old(middle).await { &mut old } else { &mut too_many } = middle;
         }
         offsets.nth(old - 1).map(Offset::next)
-    }
-
-    /// The step that ends a rewrite whose copies lack the `freed` messages. The step aborts the rewrite if a freed
-    /// message is needed again, as after a seek.
-    pub(super) async fn end_of_freeing(
-        &self,
-        mut state: CleanupState,
-        generation: u64,
-        freed: &OffsetSet,
-    ) -> Result<CleanupStep, ApiError> {
-        // The newest map has every subscription whose creation was acknowledged. A later subscription is promised only
-        // the messages from its creation on.
-        let newest = self.with_newest_map().await.ok_or_else(|| self.cluster.no_metadata_leader())?;
-        let abort = CleanupStep::Abort { generation, has_failed: false };
-        let cleanup = newest.map.cleanup(self.id.topic);
-        let mut subscriptions = self.look(|machine| Vec::from_iter(machine.subscriptions().ids()));
-        subscriptions.extend(newest.map.subscriptions_of(self.id.topic).iter().map(|it| it.id));
-        subscriptions.sort();
-        let Some(settled) = newest.settled_by_any(&mut state).await?.filter(|_| cleanup.is_queue) else {
-            return Ok(abort);
-        };
-
-        let mut wanted = newest.usage(&mut state, &settled).await?.needed;
-        if let Some(handled) = self.handled().filter(|_| cleanup.unhandled == Unhandled::Keep) {
-            wanted |= &handled.unhandled_of(freed.clone()).without(&handled.abandoned);
-        }
-        wanted &= freed;
-        if !wanted.is_empty() {
-            return Ok(abort);
-        }
-
-        let time_ms = self.cluster.env.wall_clock_ms();
-        let seeks = settled.seeks;
-        Ok(CleanupStep::Jobs(JobsStep::FinishFreeing { generation, time_ms, seeks, subscriptions }))
     }
 }
 

@@ -11,8 +11,9 @@ use quorate_model::partition::rewrite::{CleanupStep, Rewrite, RewriteKind, Rewri
 use quorate_model::{Offset, PartitionMachine};
 use tokio::time::Instant;
 
-use super::{CleanupState, LedPartition};
-use crate::features::cleanup::engine::Blocker;
+use super::{LedPartition, RewriteState};
+use crate::delivery::dispatch::Dispatch;
+use crate::features::retention::engine::Blocker;
 use crate::platform::error::ApiError;
 
 /// The longest time that readers at the end of the log get to see every record before it is compacted.
@@ -117,7 +118,7 @@ impl LedPartition<'_> {
     pub(super) async fn compaction_blocker(
         &self,
         rewrite: &Rewrite,
-        state: &mut CleanupState,
+        dispatch: &Dispatch,
     ) -> Result<Option<Blocker>, ApiError> {
         if self.look(PartitionMachine::rewrite_kind).is_some() {
             return Ok(None);
@@ -140,8 +141,8 @@ impl LedPartition<'_> {
         if self.is_overdue(rewrite) {
             return Ok(None);
         }
-        let settled = self.settled(state).await?;
-        Ok((settled.offset < rewrite.end).then(|| settled.blocker.unwrap_or(Blocker::Lag)))
+        let (settled, blocker) = self.settled(&dispatch.owed_by_all(self).await?);
+        Ok((settled < rewrite.end).then(|| blocker.unwrap_or(Blocker::Lag)))
     }
 
     /// Makes a waiting compaction partial, or aborts it, if an erasure, the freeing of deleted ranges or the maximum
@@ -151,7 +152,8 @@ impl LedPartition<'_> {
         rewrite: &Rewrite,
         blocker: &Blocker,
         may_limit: bool,
-        state: &mut CleanupState,
+        dispatch: &Dispatch,
+        state: &mut RewriteState,
     ) -> Result<bool, ApiError> {
         let rules = self.rules();
         let erasure = self.map.rewrite_requests(self.id.topic, self.group.id()).erasure;
@@ -170,7 +172,7 @@ impl LedPartition<'_> {
         let is_late = !waiting.serves_erasure && !is_asked && self.is_late(&rules).await;
         let min_age_ms = waiting.partial_age_ms(&rules, is_late);
         if let Some(min_age_ms) = min_age_ms.filter(|_| may_limit && rewrite.cursor == rewrite.start)
-            && self.limit_compaction(rewrite, min_age_ms, state).await?
+            && self.limit_compaction(rewrite, min_age_ms, dispatch).await?
         {
             state.urgent_since = None;
             return Ok(true);
@@ -199,10 +201,10 @@ impl LedPartition<'_> {
         &self,
         rewrite: &Rewrite,
         min_age_ms: u64,
-        state: &mut CleanupState,
+        dispatch: &Dispatch,
     ) -> Result<bool, ApiError> {
         let first = self.first_uncompacted();
-        let settled = self.settled(state).await?.offset;
+        let (settled, _) = self.settled(&dispatch.owed_by_all(self).await?);
         let old_end = self.first_younger(first..rewrite.end, min_age_ms).await?;
         let overdue_end = match self.rules().max_lag_ms {
             Some(lag_ms) if settled < old_end => self.first_younger(first.max(settled)..old_end, lag_ms).await?,

@@ -1,7 +1,7 @@
 //! [`ExportHolds`]: the offsets from which backups and mirrors still read the partitions of a leader
 //! (docs/design/retention.md).
 //!
-//! A hold keeps a queue from freeing the messages that a backup or a mirror (a *copy*) still has to read. Holds are
+//! A hold keeps a partition from freeing the messages that a backup or a mirror (a *copy*) still has to read. Holds are
 //! only in the leader's memory and expire, so the copy itself checks whether it has missed messages.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_model::sabotage::{Bug, is_planted};
-use quorate_model::{GroupId, Offset};
+use quorate_model::{GroupId, Offset, PartitionId};
 use tokio::time::Instant;
 
 /// The most holds of one partition. Beyond that number, the hold that would end first is dropped.
@@ -17,6 +17,9 @@ const HOLDS_MAX: usize = 16;
 
 /// For the id of each copy, the first offset that it holds, and the time at which the hold ends.
 type Holds = BTreeMap<u64, (Offset, Instant)>;
+
+/// For each partition, the lowest offset that a Kafka consumer group with members hasn't committed, and that group.
+pub(crate) type GroupHolds = BTreeMap<PartitionId, (Offset, String)>;
 
 #[derive(Default)]
 pub(crate) struct ExportHolds {

@@ -1,37 +1,32 @@
-//! [`CleanupStatus`]: the progress of this node's tasks for queues, rewrites and erasure, for status and metrics.
-//!
-//! A *rewrite* removes messages from the middle of a log: it copies the others to a new log, and drops the old one. An
-//! *erasure* removes deleted messages and resources from the files of all nodes. A queue's messages are called *jobs*,
-//! and a job is *handled* once any consumer has acknowledged it.
+//! [`CleanupStatus`]: the progress of this node's tasks for retention, rewrites and erasure, for status and metrics.
 
 pub(crate) mod holds;
+pub(crate) mod limits;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use parking_lot::{Mutex, MutexGuard};
-use quorate_consensus::{Exempt, QueueLimits, RaftGroup};
-use quorate_model::meta::cleanup::Cleanup;
-use quorate_model::meta::unhandled::{UNHANDLED_MS, Unhandled};
-use quorate_model::partition::jobs::Handled;
+use quorate_consensus::{Exempt, RaftGroup};
 use quorate_model::partition::rewrite::FAILURES_MAX;
-use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionMachine, TopicState};
+use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionMachine};
 use quorate_proto::time::timestamp;
 use quorate_proto::v1;
 use tokio::time::Instant;
 
+pub(crate) use self::limits::queue_limits;
 use crate::features::tier::engine::status::TierStatuses;
+use crate::platform::error::ApiError;
 
-/// For how long the status reports removed unhandled messages, counted from their announcement. They are removed a day
-/// after it by default, so the report lasts about a week.
-const REMOVED_REPORTED_MS: u64 = 8 * UNHANDLED_MS;
-
-/// The reason why a rewrite waits, or why a queue keeps its oldest message.
+/// The reason why a rewrite waits, or why a partition keeps its oldest message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Blocker {
     Subscription(String),
     Snapshot(String),
+    /// A Kafka consumer group with members.
+    Group(String),
+    /// The coordinators of Kafka's groups, which haven't said what their groups hold.
+    Coordinator,
     NoSubscription,
     Unhandled,
     Export,
@@ -58,7 +53,7 @@ pub(crate) struct Work {
     blocked: Option<(Blocker, Instant)>,
     /// The last error of the rewrite, and since when its attempts have failed.
     failure: Option<(String, Instant)>,
-    /// The settled offset in the last period: no subscription or snapshot needs a message before it.
+    /// The settled offset in the last period, before which nothing is owed. `None`: the leader had no reason to look.
     pub(crate) settled: Option<Offset>,
     /// The subscription, snapshot or transaction that needs the message at the settled offset.
     pub(crate) needed_by: Option<Blocker>,
@@ -70,8 +65,12 @@ pub(crate) struct Work {
     pub(crate) held_bytes: u64,
     /// The messages that don't count towards the queue's limits.
     pub(crate) exempt: Exempt,
-    /// Whether the record of handled messages is beyond its size limit, in a queue that keeps its unhandled jobs.
-    pub(crate) is_record_full: bool,
+    /// Whether the bitmap of handled jobs is beyond its size limit, in a queue that keeps its unhandled jobs.
+    pub(crate) is_bitmap_full: bool,
+    /// The first of a queue's unhandled jobs, and their number.
+    pub(crate) unhandled: Option<(Offset, u64)>,
+    /// The size of the copies that the last attempt at a rewrite would have written, if a disk lacked the space.
+    pub(crate) lacks_bytes: Option<u64>,
 }
 
 /// Facts about the message at the settled offset, which tell an operator why nobody has acknowledged it.
@@ -86,7 +85,7 @@ pub(crate) struct OldestJob {
 
 #[derive(Default)]
 pub(crate) struct CleanupStatus {
-    /// The cleanup work of each partition that this node leads, and that has any.
+    /// The cleanup work of each partition that this node leads.
     work: Mutex<BTreeMap<GroupId, Work>>,
     erasure: Mutex<v1::NodeErasure>,
     /// The number of this node's replicas in which the last erasure couldn't compact, and so has left replaced
@@ -96,6 +95,8 @@ pub(crate) struct CleanupStatus {
     /// has searched for unused blobs, and the number of those blobs that aren't deleted yet.
     pub(crate) blob_search: Mutex<Option<(u64, u64)>>,
     pub(crate) holds: holds::ExportHolds,
+    /// The last answer of the Kafka coordinators, and when they were asked.
+    pub(crate) group_holds: tokio::sync::Mutex<Option<(Instant, Result<holds::GroupHolds, ApiError>)>>,
     pub(crate) tiers: TierStatuses,
 }
 
@@ -105,6 +106,8 @@ impl Blocker {
         let (kind, why) = match self {
             Self::Subscription(_) => ("subscription", "a subscription still needs a message"),
             Self::Snapshot(_) => ("snapshot", "a Pub/Sub snapshot still needs a message"),
+            Self::Group(_) => ("group", "a Kafka consumer group with members has yet to commit a message"),
+            Self::Coordinator => ("coordinator", "the coordinator of a Kafka consumer group doesn't answer"),
             Self::NoSubscription => {
                 ("no_subscription", "the topic has no subscription that could acknowledge messages")
             }
@@ -123,33 +126,25 @@ impl Blocker {
             Self::Tier => ("tier", "the objects with deleted messages are replaced first"),
             Self::Turn => ("turn", "the node rewrites another partition first"),
         };
-        let name =
-            if let Self::Subscription(name) | Self::Snapshot(name) = self { name.clone() } else { String::new() };
+        let name = if let Self::Subscription(name) | Self::Snapshot(name) | Self::Group(name) = self {
+            name.clone()
+        } else {
+            String::new()
+        };
         (kind, name, why.to_owned())
     }
 }
 
 impl Work {
-    /// The limits at which the partition refuses publishers. While its record of handled messages is full, the present
-    /// number of counted messages is the limit, so that the record doesn't grow further.
-    fn limits(&self, map: &ClusterMap, topic: &TopicState) -> QueueLimits {
-        let mut limits = queue_limits(map, topic);
-        if self.is_record_full && map.cleanup(topic.id).is_queue {
-            limits.messages = self.exempt.counted.map(|it| it.messages).into_iter().chain(limits.messages).min();
+    /// Records the settled offset. Returns the facts about its message, unless the offset has moved.
+    pub(crate) fn settle(&mut self, offset: Option<Offset>, needed_by: Option<&Blocker>) -> Option<OldestJob> {
+        self.needed_by = needed_by.cloned();
+        if std::mem::replace(&mut self.settled, offset) == offset {
+            return Some(self.oldest);
         }
-        if limits == QueueLimits::default() { limits } else { QueueLimits { exempt: self.exempt, ..limits } }
-    }
-
-    /// Makes a full queue name the subscription that is furthest behind, also if its oldest message is an unhandled
-    /// job. Unhandled jobs count towards the limits only with [`Unhandled::Keep`], so they can't have filled another
-    /// queue.
-    fn explain_fullness(&mut self, is_full: bool, unhandled: Unhandled) {
-        if !is_full || unhandled == Unhandled::Keep {
-            return;
-        }
-        if let (Some((blocker @ Blocker::Unhandled, _)), Some(needed_by)) = (&mut self.blocked, &self.needed_by) {
-            blocker.clone_from(needed_by);
-        }
+        self.block(None);
+        self.oldest = OldestJob::default();
+        None
     }
 
     /// Records the error of an attempt to rewrite the log. `None` clears the last error.
@@ -166,45 +161,9 @@ impl Work {
     }
 }
 
-/// The limits at which a topic's partitions refuse publishers.
-pub(crate) fn queue_limits(map: &ClusterMap, topic: &TopicState) -> QueueLimits {
-    let limits =
-        QueueLimits { bytes: topic.retention.bytes, messages: topic.retention.messages, exempt: Exempt::default() };
-    if map.cleanup(topic.id).is_queue { limits } else { QueueLimits::default() }
-}
-
-/// Whether the removal of unhandled messages is still reported.
-pub(crate) fn has_just_removed(handled: &Handled, now_ms: u64) -> bool {
-    handled.removed > 0 && now_ms.abs_diff(handled.removed_announced_ms) < REMOVED_REPORTED_MS
-}
-
-/// The status of a partition's unhandled messages; `None` if none is waiting, and none was removed.
-fn unhandled_status(handled: &Handled, cleanup: Cleanup, now_ms: u64) -> Option<v1::UnhandledStatus> {
-    let waiting = handled.unhandled_of(handled.announced.selected(|_| true));
-    let announced_ms = handled.announced.batches().map(|(time_ms, _)| time_ms).min();
-    let abandoned = waiting.len() - waiting.clone().without(&handled.abandoned).len();
-    let kept_ms = cleanup.unhandled_ms().filter(|_| cleanup.is_queue);
-    (!waiting.is_empty() || handled.removed > 0).then(|| v1::UnhandledStatus {
-        messages: waiting.len(),
-        abandoned_messages: abandoned,
-        first_offset: waiting.first().map(Offset::get),
-        removal_time: announced_ms.zip(kept_ms).map(|(time_ms, kept_ms)| timestamp(time_ms.saturating_add(kept_ms))),
-        removed_messages: handled.removed,
-        reported: cleanup.unhandled != Unhandled::Drop && (!waiting.is_empty() || has_just_removed(handled, now_ms)),
-    })
-}
-
 impl CleanupStatus {
-    pub(crate) fn update(&self, group: GroupId, change: impl FnOnce(&mut Work)) {
-        change(self.lock().entry(group).or_default());
-    }
-
-    /// Tells a Raft group at which limits its queue refuses publishers. Other topics get no limits.
-    pub(crate) fn set_queue_limits(&self, group: &RaftGroup, map: &ClusterMap) {
-        let topic = map.partition(group.id()).and_then(|(id, _)| map.topic_by_id(id.topic));
-        let limits =
-            |topic: &Arc<TopicState>| self.lock().get(&group.id()).unwrap_or(&Work::default()).limits(map, topic);
-        group.set_queue_limits(topic.filter(|it| map.cleanup(it.id).is_queue).map(limits).unwrap_or_default());
+    pub(crate) fn update<T>(&self, group: GroupId, change: impl FnOnce(&mut Work) -> T) -> T {
+        change(self.lock().entry(group).or_default())
     }
 
     /// An offset before which no subscription of the partition needs a message. It is the log start if there was a
@@ -225,17 +184,17 @@ impl CleanupStatus {
         self.lock().retain(|group, work| work.step.is_some() || is_needed(*group));
     }
 
-    /// The status of a partition that this node leads; `None` if only retention cleans it up.
+    /// The status of a partition that this node leads; `None` if there is nothing to show.
     pub(crate) fn of(&self, group: &RaftGroup, map: &ClusterMap, now_ms: u64) -> Option<v1::CleanupStatus> {
         let topic = map.topic_by_id(map.partition(group.id())?.0.topic)?;
         let cleanup = map.cleanup(topic.id);
         let requests = map.rewrite_requests(topic.id, group.id());
         let is_compacted = map.kafka_settings(topic.id).is_compacted();
-        let mut work = self.lock().get(&group.id()).cloned().unwrap_or_default();
+        let work = self.lock().get(&group.id()).cloned().unwrap_or_default();
         let full = work.limits(map, topic).reached(&group.progress().borrow(), 1).is_some();
-        work.explain_fullness(full, cleanup.unhandled);
 
-        let Work { step, blocked, failure, settled, oldest, held_bytes, .. } = work;
+        let Work { step, blocked, failure, settled, oldest, held_bytes, unhandled, .. } = work;
+        let unhandled = unhandled.filter(|_| cleanup.is_queue);
         let is_rewriting = group.look(|machine| machine.rewrites().running.is_some())?;
 
         // A failure of the running rewrite is shown instead of any other blocker.
@@ -267,20 +226,19 @@ impl CleanupStatus {
                 requested: requests.is_beyond(rewrites.fulfilled),
                 rewrites: rewrites.count,
                 tier,
-                unhandled: machine.jobs().handled.as_ref().and_then(|it| unhandled_status(it, cleanup, now_ms)),
+                unhandled: unhandled.map(|(first, messages)| v1::UnhandledStatus {
+                    messages,
+                    first_offset: Some(first.get()),
+                    reported: true,
+                }),
                 oldest_due_time: oldest.due_ms.filter(|due_ms| *due_ms > now_ms).map(timestamp),
                 oldest_attempts: oldest.attempts,
                 held_bytes,
             }
         })?;
 
-        (is_compacted
-            || cleanup.acknowledged_ms.is_some()
-            || status.requested
-            || status.tier.is_some()
-            || status.unhandled.is_some()
-            || !status.activity.is_empty())
-        .then_some(status)
+        let is_active = status.requested || !status.activity.is_empty() || status.settled_offset.is_some();
+        (is_active || is_compacted || cleanup.is_queue || status.tier.is_some()).then_some(status)
     }
 
     /// This node's progress with the last erasure, including its search for unused blobs.

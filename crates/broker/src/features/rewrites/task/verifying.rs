@@ -7,11 +7,11 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use quorate_model::batch::CompactionKey;
-use quorate_model::partition::LaneRow;
+use quorate_model::partition::OffsetSet;
 use quorate_model::partition::block::CopiedBatch;
 use quorate_model::partition::rewrite::Tombstones;
 use quorate_model::partition::streams::StreamKey;
-use quorate_model::partition::subscription::{Lane, LanePosition, Lost, Position, Snapshot};
+use quorate_model::partition::subscription::Lost;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{BatchError, Offset, PartitionMachine, RecordBatch};
 
@@ -45,11 +45,8 @@ struct Pass<'a> {
     tombstones: Tombstones,
     /// The last readable record, and whether it was copied.
     last: Option<(Offset, bool)>,
-    /// If the compaction may remove unsettled messages: each subscription's position, and the number of removed
-    /// messages that it still needed.
-    subscriptions: Vec<(Snapshot, Lost)>,
-    /// The last `released_ms` that was looked up for a batch. The next lookup starts from it.
-    released_ms: u64,
+    /// If the compaction may remove owed messages: how many of them each subscription loses, and which it owes.
+    subscriptions: Vec<(Lost, OffsetSet)>,
 }
 
 /// Why a pass has ended early.
@@ -70,13 +67,9 @@ impl Attempt<'_> {
     /// Compares the copies with the old log, in one pass for each range of the keys. `key_range` is `None` unless the
     /// rewrite compacts.
     pub(super) async fn verify(&self, mut key_range: Option<KeyHashRange>) -> Result<Verdict, ApiError> {
-        if self.counts_lost() {
-            self.led.begin_subscriptions_before(self.rewrite.end).await?;
-        }
-
         let mut verdict = None;
         loop {
-            let mut pass = self.pass(verdict.is_none());
+            let mut pass = self.pass(verdict.is_none()).await?;
             match pass.run(&mut key_range).await {
                 Ok(()) => {}
                 // While a bug is planted, wrong copies pass this check, so that the tests can show that they find the
@@ -90,7 +83,7 @@ impl Attempt<'_> {
                     continue;
                 }
             }
-            let lost = pass.subscriptions.into_iter().map(|(_, lost)| lost).filter(|it| it.messages > 0).collect();
+            let lost = pass.subscriptions.into_iter().map(|(lost, _)| lost).filter(|it| it.messages > 0).collect();
             let correct = verdict.take().unwrap_or(Verdict::Correct { tombstones: pass.tombstones, lost });
             if !key_range.as_mut().is_some_and(KeyHashRange::advance) {
                 return Ok(correct);
@@ -99,24 +92,15 @@ impl Attempt<'_> {
         }
     }
 
-    /// Whether the rewrite may remove messages that subscriptions still need.
-    fn counts_lost(&self) -> bool {
-        self.rewrite.purpose.compacts && self.led.may_lose(&self.rewrite)
-    }
-
-    fn pass(&self, is_first: bool) -> Pass<'_> {
-        let counts_lost = is_first && self.counts_lost();
-        let subscriptions = self.led.look(|machine| {
-            let ids = machine.subscriptions().ids().filter(|_| counts_lost);
-            let state = |subscription| {
-                let state = machine.subscriptions().get(subscription)?;
-                Some((state.snapshot(), Lost { subscription, generation: state.generation(), messages: 0 }))
-            };
-            ids.filter_map(state).collect()
-        });
+    async fn pass(&self, is_first: bool) -> Result<Pass<'_>, ApiError> {
+        let mut subscriptions = Vec::new();
+        if is_first && self.rewrite.purpose.compacts && self.led.may_lose(&self.rewrite) {
+            subscriptions = self.dispatch.backlogs_before(self.led, self.rewrite.end).await?;
+            subscriptions.iter_mut().for_each(|(lost, _)| lost.messages = 0);
+        }
         let copies = Copies { next: Offset::ZERO, batches: VecDeque::new(), versions: BTreeSet::new() };
         let tombstones = Tombstones::default();
-        Pass { attempt: self, copies, is_first, tombstones, last: None, subscriptions, released_ms: 0 }
+        Ok(Pass { attempt: self, copies, is_first, tombstones, last: None, subscriptions })
     }
 }
 
@@ -129,13 +113,12 @@ impl Pass<'_> {
 
         while let Some(old) = scan.next().await? {
             match old {
-                OldPart::Batch(old, has_times) => {
+                OldPart::Batch(old, _) => {
                     let copies = self.copies_before(old.base_offset, old.offsets().end).await?;
                     if self.is_first {
                         self.compare(&old, &copies).await?;
                     }
-                    let in_lanes = self.lane_positions(&old, has_times).await?;
-                    self.account(&old, &copies, &in_lanes, key_range.as_mut())?;
+                    self.account(&old, &copies, key_range.as_mut())?;
                 }
                 OldPart::Version(stream, offset) => {
                     let copies = self.copies_before(offset, offset.next()).await?;
@@ -246,34 +229,12 @@ impl Pass<'_> {
         }
     }
 
-    /// The positions at which subscriptions settle the batch's messages that have a priority or a delay, in the order
-    /// of offsets. Empty if the pass counts no lost messages. Unless the batch `has_times`, its `released_ms` is looked
-    /// up.
-    async fn lane_positions(&mut self, old: &CopiedBatch, has_times: bool) -> Result<Vec<Position>, ApiError> {
-        if self.subscriptions.is_empty() || !old.batch.header().flags.lanes {
-            return Ok(Vec::new());
-        }
-        let led = self.attempt.led;
-        if !has_times {
-            let found = led.group.released_before(old.base_offset, &old.batch, self.released_ms).await;
-            let found = found.map_err(|error| ApiError::from_read(error, &led.label()))?;
-            self.released_ms = found.unwrap_or(self.released_ms);
-        }
-
-        let released_ms = if has_times { old.released_ms } else { self.released_ms };
-        let records = old.batch.records().map_err(|error| corrupt(old.base_offset, &error.to_string()))?;
-        // The index of the log entry has no effect on a position.
-        let rows = LaneRow::of(0, old.base_offset, &records, released_ms);
-        Ok(rows.iter().map(|row| Position { lane: row.lane, place: row.candidate.place }).collect())
-    }
-
     /// Checks that each readable record of an old batch is copied. In a compaction, a record with a key may be missing:
     /// `key_range` then notes that a later record of that key must follow.
     fn account(
         &mut self,
         old: &CopiedBatch,
         copies: &[CopiedBatch],
-        in_lanes: &[Position],
         key_range: Option<&mut KeyHashRange>,
     ) -> Result<(), PassError> {
         let is_copied = |offset: Offset| {
@@ -318,12 +279,8 @@ impl Pass<'_> {
                 self.tombstones.removed_end = offset.next();
             }
 
-            // Count a removed record as lost for each subscription that hasn't settled it.
-            let found = in_lanes.binary_search_by_key(&offset, |it| it.place.offset);
-            let position =
-                found.map_or(Position { lane: Lane::LOG, place: LanePosition::at(offset) }, |at| in_lanes[at]);
-            for (settled, lost) in self.subscriptions.iter_mut().filter(|_| !is_copied) {
-                lost.messages += u64::from(!settled.is_settled(position));
+            for (lost, owed) in self.subscriptions.iter_mut().filter(|_| !is_copied) {
+                lost.messages += u64::from(owed.contains(offset));
             }
         }
         Ok(())
