@@ -13,6 +13,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from backlogs import Backlogs
 from load import Load
 from nodes import PATIENCE_SECONDS, Cluster, Failure, require
 from sdk_clients import SdkClients
@@ -20,6 +21,8 @@ from sdk_clients import SdkClients
 TUTORIAL = Path(__file__).resolve().parents[2] / "docs/getting-started/tutorial.md"
 HOLD = "cluster.hold_upgrade=true"
 FINISH = "quorate cluster finish-upgrade"
+# This seek needs a command of the newest feature level, because it must keep an older message.
+NEW_FEATURE = "subscription seek rewound --to 2999-01-01T00:00:00Z"
 
 
 class Run:
@@ -27,6 +30,7 @@ class Run:
         self.old, self.new = old, new
         self.cluster = Cluster(directory, 3)
         self.load = Load(self.cluster, old)
+        self.backlogs = Backlogs(self.cluster, old, new)
         self.sdks = SdkClients(directory / "sdks", release, self.cluster.env)
         self.began = time.monotonic()
 
@@ -39,14 +43,20 @@ class Run:
         for node in self.cluster.nodes.values():
             node.start(self.old)
         self.cluster.wait_until_healthy(self.old)
+        for line in ["topic create rewound", "subscription create rewound --topic rewound", "pub rewound owed"]:
+            self.cluster.run(self.old, line)
         self.load.start()
         self.sdks.start("throughout")
         self.settle("the old version runs")
+        self.backlogs.create()
+        self.backlogs.alternate(HOLD)
+        self.report("leaders of both versions agree on the unhandled jobs")
         level = self.upgrade()
         self.cluster.roll(self.old)
         self.settle("all nodes are back at the old version")
         require(self.upgrade() == level, "the level has changed")
         self.finish(level)
+        self.backlogs.check()
         self.load.stop()
         self.report(f"nothing is lost of {self.load.check(self.new)}")
         self.report(f"the old SDKs have lost nothing: {self.sdks.stop()}")
@@ -72,6 +82,9 @@ class Run:
         require(health["upgrade_held"], f"the upgrade isn't held: {health}")
         text = self.cluster.run(self.new, "cluster health")
         require(FINISH in text, f"`cluster health` doesn't say how to finish: {text}")
+        refused = self.cluster.attempt(self.new, NEW_FEATURE)
+        is_explained = "WOULD_DROP_MESSAGES" in refused.stderr and FINISH in " ".join(refused.stderr.split())
+        require(refused.returncode != 0 and is_explained, f"a new feature doesn't say what enables it: {refused}")
         self.settle(f"the upgrade is held at level {health['feature_level']}")
         return int(health["feature_level"])
 
@@ -79,6 +92,9 @@ class Run:
         self.cluster.run(self.new, "cluster finish-upgrade")
         (health,) = self.cluster.objects(self.new, "cluster health --wait")
         require(health["feature_level"] > held_level and not health["upgrade_held"], f"not finished: {health}")
+        self.cluster.run(self.new, NEW_FEATURE)
+        (rewound,) = self.cluster.objects(self.new, "subscription get rewound")
+        require(rewound["backlog_messages"] == 1, f"the seek has dropped an owed message: {rewound}")
         self.settle(f"the upgrade is finished at level {health['feature_level']}, without a restart")
 
     def refuse_old_version(self) -> None:

@@ -262,6 +262,7 @@ forward! {
         resume_subscription "ResumeSubscription" (ResumeSubscriptionRequest) -> ResumeSubscriptionResponse;
         redrive_dead_letters "RedriveDeadLetters" (RedriveDeadLettersRequest) -> RedriveDeadLettersResponse;
         seek_subscription "SeekSubscription" (SeekSubscriptionRequest) -> SeekSubscriptionResponse;
+        preview_removal "PreviewRemoval" (PreviewRemovalRequest) -> PreviewRemovalResponse;
         snapshot_subscription "SnapshotSubscription" (SnapshotSubscriptionRequest) -> SnapshotSubscriptionResponse;
         test_filter "TestFilter" (TestFilterRequest) -> TestFilterResponse;
         test_route "TestRoute" (TestRouteRequest) -> TestRouteResponse;

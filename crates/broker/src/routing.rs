@@ -3,7 +3,6 @@
 pub(crate) mod batch_parts;
 pub(crate) mod caller_limits;
 pub(crate) mod cluster;
-mod deleted_filters;
 mod errors;
 pub(crate) mod leaders;
 pub(crate) mod led_groups;

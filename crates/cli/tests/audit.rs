@@ -31,7 +31,7 @@ const AUDITED: &[(&str, &str, &str, &str)] = &[
     ("UpdateSubscription", "subscription update work --ack-deadline 20s", "subscriptions.update", "jobs"),
     ("PauseSubscription", "subscription pause work", "subscriptions.pause", ""),
     ("ResumeSubscription", "subscription resume work", "subscriptions.resume", ""),
-    ("SeekSubscription", "subscription seek work --to latest", "subscriptions.seek", ""),
+    ("SeekSubscription", "subscription seek work --to latest --yes", "subscriptions.seek", "with force"),
     (
         "CancelMessage",
         "message cancel $($Q pub jobs c -o json | cut -d'\"' -f10) --subscription work",
@@ -44,6 +44,10 @@ const AUDITED: &[(&str, &str, &str, &str)] = &[
     ("RunSchedule", "schedule run daily", "schedules.run", ""),
     ("DeleteSchedule", "schedule delete daily", "schedules.delete", ""),
     ("DeleteSubscription", "subscription delete work", "subscriptions.delete", "jobs"),
+    ("CreateTopic", "topic create tasks --partitions 1 --queue", "topics.create", ""),
+    ("CreateSubscription", "subscription create first -t tasks", "subscriptions.create", "tasks"),
+    ("CreateSubscription", "subscription create second -t tasks", "subscriptions.create", "tasks"),
+    ("DeleteSubscription", "subscription delete first --yes", "subscriptions.force_delete", ""),
     ("DeleteMessages", "message delete $($Q pub jobs a -o json | cut -d'\"' -f10)", "messages.delete", "1 messages"),
     ("PurgeMessages", "pub jobs b && $Q message purge jobs --before latest --yes", "topics.purge", ""),
     ("DeleteStream", "stream append events a x --expect any && $Q stream delete events a", "streams.delete", "version"),
@@ -85,8 +89,20 @@ const NOT_AUDITED: &str = "Acknowledge AppendToStream BatchCommitTransactions Ba
     PollSagaSteps Publish PublishBlob PublishStream Pull PutValue Reply ReportSagaStep SendRequest StartSaga Subscribe \
     TakeSagaStep TestFilter TestRoute";
 
-const READING_PREFIXES: [&str; 11] =
-    ["Diagnose", "Export", "Get", "List", "Plan", "Read", "Snapshot", "TestPermission", "Trace", "Watch", "WhoAmI"];
+const READING_PREFIXES: [&str; 12] = [
+    "Diagnose",
+    "Export",
+    "Get",
+    "List",
+    "Plan",
+    "Preview",
+    "Read",
+    "Snapshot",
+    "TestPermission",
+    "Trace",
+    "Watch",
+    "WhoAmI",
+];
 
 #[test]
 fn every_rpc_that_is_not_a_read_is_listed_as_audited_or_exempt() {

@@ -98,10 +98,9 @@ fn errors_do_not_echo_a_pasted_key() {
 }
 
 #[test]
-fn a_command_at_a_terminal_asks_before_it_removes_unread_messages_and_a_script_does_not() {
+fn a_command_at_a_terminal_asks_before_it_removes_unread_messages() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
-    // `set -m` gives each command a process group, as an interactive shell does.
     let answer =
         |answer: &str, line: &str| run(&format!("echo {answer} | script --quiet --command '{line}' /dev/null"));
 
@@ -115,28 +114,55 @@ printf '[[topic]]\\nname = \"jobs\"' > file");
         ("message purge jobs --before 55", "5 unread messages of consumer group reports"),
         ("message purge jobs --before 2999-01-01T00:00:00Z", "90 unread"),
         ("subscription delete workers", "90 unread"),
+        ("subscription seek workers --to 25", "15 unread messages of subscription workers"),
         ("apply -f file --prune workers", "90 unread"),
     ] {
-        let shown = answer("n", &format!("set -m; quorate {line}; true"));
+        let shown = answer("n", &format!("quorate {line}; true"));
         assert!(shown.contains(&format!("  {unread}")) && shown.contains("nothing was changed"), "{line}: {shown}");
     }
 
     run("quorate topic create later; quorate subscription create later --topic later
 quorate pub later x --delay 3d");
-    assert!(
-        answer("n", "set -m; quorate topic update later --retention 1d; true").contains("up to 1 scheduled message")
-    );
+    assert!(answer("n", "quorate topic update later --retention 1d; true").contains("up to 1 scheduled message"));
 
     for (typed, line, done) in [
-        ("n", "set -m; quorate topic update jobs --retention 1d; true", "7d -> 1d"),
-        ("n", "set -m; quorate message purge jobs --before 10; true", "10 messages of topic jobs deleted"),
-        ("y", "set -m; quorate message purge jobs --before 20; true", "10 messages of topic jobs deleted"),
-        ("n", "set -m; quorate message purge jobs --before 30 --yes; true", "10 messages of topic jobs deleted"),
+        ("n", "quorate topic update jobs --retention 1d; true", "-> 1d"),
+        ("n", "quorate message purge jobs --before 10; true", "10 messages of topic jobs deleted"),
+        ("y", "quorate message purge jobs --before 20; true", "10 messages of topic jobs deleted"),
+        ("n", "quorate message purge jobs --before 30 --yes; true", "10 messages of topic jobs deleted"),
         // Here the command replaces the shell, as it does under `ssh -t`.
-        ("n", "exec quorate message purge jobs --before 40", "10 messages of topic jobs deleted"),
-        ("n", "quorate topic delete jobs; echo end of the script", "topic jobs deleted"),
+        ("y", "exec quorate message purge jobs --before 40", "10 messages of topic jobs deleted"),
+        ("n", "quorate topic delete jobs < /dev/null", "topic jobs deleted"),
     ] {
         let shown = answer(typed, line);
         assert!(shown.contains(done) && shown.contains("Continue?") == (typed == "y"), "{line}: {shown}");
     }
+}
+
+#[test]
+fn jobs_are_dropped_as_a_side_effect_only_after_a_confirmation() {
+    let cluster = Cluster::start(1);
+    let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
+    let answer =
+        |answer: &str, line: &str| run(&format!("echo {answer} | script -qc 'quorate {line}; true' /dev/null"));
+    let backlog = |name: &str| {
+        cluster.line(&format!("subscription get {name} -o json")).ok().object()["backlog_messages"].as_u64().unwrap()
+    };
+    run("quorate topic create jobs --queue --partitions 1; quorate subscription create workers --topic jobs
+quorate pub jobs reminder --delay 3d; quorate pub jobs done waiting; quorate sub workers --count 1
+quorate subscription create second --topic jobs; printf '[[topic]]\\nname = \"jobs\"\\nqueue = true' > file");
+    assert_eq!(backlog("second"), 2, "a new subscription gets the unhandled jobs");
+
+    cluster.line("subscription seek second --to 2999-01-01T00:00:00Z").ok();
+    assert_eq!(backlog("second"), 2);
+    cluster.line("subscription delete second").fails(1, &["WOULD_DROP_MESSAGES", "backlog of 2", "--yes"]);
+    assert!(run("quorate apply -f file --prune second 2>&1 || true").contains("WOULD_DROP_MESSAGES"));
+    assert!(answer("y", "subscription delete second").contains("subscription second deleted"));
+
+    // The jobs of a queue's only subscription stay for the next one.
+    assert!(!answer("n", "subscription delete workers").contains("Continue?"));
+    cluster.line("subscription create again --topic jobs").ok();
+    assert_eq!(backlog("again"), 2);
+    cluster.line("subscription seek again --to 2999-01-01T00:00:00Z --yes").ok();
+    assert_eq!(backlog("again"), 0);
 }

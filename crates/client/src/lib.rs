@@ -157,9 +157,9 @@ pub use streams::{Expected, Projection, Streams, Version};
 pub use subscriber::{CloseOutcome, Delivery, Settled, Subscriber, SubscriberBuilder, SubscriberControl};
 pub use subscriptions::{
     CircuitBreaker, Consumer, ConsumerKind, ConsumerState, DeadLetterPolicy, DeliveryControls, FilterFailure,
-    FilterTest, FilterTested, Ownership, PartitionProgress, Push, PushFormat, Redrive, Redriven, RetryPolicy,
-    SkippedTotals, Subscription, SubscriptionNumbers, SubscriptionPartitionStatus, SubscriptionSpec,
-    SubscriptionUpdate, Subscriptions,
+    FilterTest, FilterTested, Ownership, PartitionProgress, Push, PushFormat, Redrive, Redriven, Removal,
+    RemovalPreview, RetryPolicy, SkippedTotals, Subscription, SubscriptionNumbers, SubscriptionPartitionStatus,
+    SubscriptionSpec, SubscriptionUpdate, Subscriptions,
 };
 pub use trace::{SubscriptionTrace, Trace, TraceCopy, TraceEvent};
 pub use transaction::{Committed, Decided, HalfMessage, Hold, PendingTransaction, PendingTransactions, Transaction};

@@ -304,7 +304,7 @@ impl Routes {
     /// Deletes a route. Messages that are on their way still arrive.
     ///
     /// # Errors
-    /// `SUBSCRIPTION_NOT_FOUND`.
+    /// As [`Subscriptions::delete`](crate::Subscriptions::delete), which can also force the deletion of a route.
     pub async fn delete(&self, name: impl Into<String>) -> Result<(), ClientError> {
         self.client.subscriptions().delete(name).await
     }

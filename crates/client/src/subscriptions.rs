@@ -6,6 +6,7 @@ mod ownership;
 mod policy;
 mod progress;
 mod redrive;
+mod removal;
 mod status;
 
 pub use controls::{CircuitBreaker, DeliveryControls, Push, PushFormat};
@@ -14,6 +15,7 @@ pub use ownership::Ownership;
 pub use policy::{DeadLetterPolicy, RetryPolicy};
 pub use progress::{Consumer, ConsumerKind, ConsumerState, PartitionProgress};
 pub use redrive::{Redrive, Redriven};
+pub use removal::{Removal, RemovalPreview};
 pub use status::{SkippedTotals, SubscriptionNumbers, SubscriptionPartitionStatus};
 
 use std::collections::BTreeMap;
@@ -23,6 +25,7 @@ use bytes::Bytes;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscription_service_client::SubscriptionServiceClient;
 use quorate_types::{Executed, Reason};
+use tonic::{Code, Status};
 
 use crate::call::{call, found_or_created};
 use crate::client::Client;
@@ -37,6 +40,7 @@ use crate::wire::{duration, request_id, wire_duration};
 pub struct Subscriptions {
     client: Client,
     controls: controls::ControlsChange,
+    force: bool,
 }
 
 /// The settings of a new subscription. Unset fields take the broker's defaults.
@@ -46,7 +50,8 @@ pub struct SubscriptionSpec {
     pub name: String,
     /// The topic to subscribe to.
     pub topic: String,
-    /// The start position in every partition. Default [`Start::Latest`]: messages published after the creation.
+    /// The start position in every partition. By default the subscription gets the messages that are published after
+    /// its creation, and in a queue also every job that nobody has handled.
     pub start: Option<Start>,
     /// How long a subscriber has to acknowledge a message before it is redelivered: 1 s to 12 h. Default 30 s.
     pub ack_deadline: Option<Duration>,
@@ -124,7 +129,13 @@ pub struct Subscription {
 
 impl Subscriptions {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, controls: controls::ControlsChange::default() }
+        Self { client, controls: controls::ControlsChange::default(), force: false }
+    }
+
+    /// Lets [`Subscriptions::delete`] and a seek to a time drop messages that the subscription has yet to finish.
+    #[must_use]
+    pub fn force(self) -> Self {
+        Self { force: true, ..self }
     }
 
     /// Creates a subscription. Retries carry the same request id, so they return the subscription of the first attempt,
@@ -220,9 +231,10 @@ impl Subscriptions {
     /// Deletes a subscription and its delivery state. The topic's messages stay.
     ///
     /// # Errors
-    /// `SUBSCRIPTION_NOT_FOUND`.
+    /// `SUBSCRIPTION_NOT_FOUND`. Without [`Subscriptions::force`], `WOULD_DROP_MESSAGES` if the subscription has a
+    /// backlog in a queue that has another subscription.
     pub async fn delete(&self, name: impl Into<String>) -> Result<(), ClientError> {
-        let request = pb::DeleteSubscriptionRequest { name: name.into(), request_id: request_id() };
+        let request = pb::DeleteSubscriptionRequest { name: name.into(), request_id: request_id(), force: self.force };
         let answered = call(self.client.router(), "DeleteSubscription", |channel| {
             let request = request.clone();
             Box::pin(async move { SubscriptionServiceClient::new(channel).delete_subscription(request).await })
@@ -235,16 +247,18 @@ impl Subscriptions {
     /// and their in-flight messages settle as [`Settled::Seeked`](crate::Settled::Seeked). A retry doesn't move a
     /// partition twice.
     ///
+    /// A seek to a time skips no earlier message that the subscription has yet to finish, unless it has
+    /// [`Subscriptions::force`].
+    ///
     /// # Errors
     /// `SUBSCRIPTION_NOT_FOUND`; `OFFSET_OUT_OF_RANGE`; `NO_LEADER`, `COMMIT_UNKNOWN`, … After a partial seek, the
-    /// error's metadata has `moved_partitions` and `other_partitions`.
+    /// error's metadata has `moved_partitions` and `other_partitions`. `WOULD_DROP_MESSAGES` if a seek to a time can't
+    /// keep earlier messages, because the cluster's upgrade isn't finished.
     pub async fn seek(&self, name: impl Into<String>, to: Start) -> Result<BTreeMap<u32, u64>, ClientError> {
         self.seek_to(pb::SeekSubscriptionRequest {
             name: name.into(),
             position: Some(to.to_wire()),
-            partitions: Vec::new(),
-            request_id: request_id(),
-            snapshot: Bytes::new(),
+            ..Default::default()
         })
         .await
     }
@@ -264,10 +278,8 @@ impl Subscriptions {
         });
         self.seek_to(pb::SeekSubscriptionRequest {
             name: name.into(),
-            position: None,
             partitions: partitions.collect(),
-            request_id: request_id(),
-            snapshot: Bytes::new(),
+            ..Default::default()
         })
         .await
     }
@@ -293,20 +305,28 @@ impl Subscriptions {
     /// # Errors
     /// As [`Subscriptions::seek`]; `INVALID_SNAPSHOT`.
     pub async fn restore(&self, name: impl Into<String>, snapshot: Bytes) -> Result<BTreeMap<u32, u64>, ClientError> {
-        self.seek_to(pb::SeekSubscriptionRequest {
-            name: name.into(),
-            position: None,
-            partitions: Vec::new(),
-            request_id: request_id(),
-            snapshot,
-        })
-        .await
+        self.seek_to(pb::SeekSubscriptionRequest { name: name.into(), snapshot, ..Default::default() }).await
     }
 
     async fn seek_to(&self, request: pb::SeekSubscriptionRequest) -> Result<BTreeMap<u32, u64>, ClientError> {
+        let request = pb::SeekSubscriptionRequest { request_id: request_id(), force: self.force, ..request };
+        let mut positions = request.position.iter().chain(request.partitions.iter().flat_map(|named| &named.start));
+        let keeps_owed =
+            !self.force && positions.any(|to| matches!(to.position, Some(pb::position::Position::Time(_))));
         let response = call(self.client.router(), "SeekSubscription", |channel| {
             let request = request.clone();
-            Box::pin(async move { SubscriptionServiceClient::new(channel).seek_subscription(request).await })
+            Box::pin(async move {
+                let mut service = SubscriptionServiceClient::new(channel);
+                // A node that lacks this call also ignores the absence of `force`, and would skip the owed messages.
+                let probe = Removal::Seek(&request.name, Start::Earliest, &[0]).to_wire();
+                if keeps_owed && service.preview_removal(probe).await.is_err_and(|it| it.code() == Code::Unimplemented)
+                {
+                    return Err(Status::unimplemented(
+                        "the node is older, so a seek to a time needs `force` or `--yes`",
+                    ));
+                }
+                service.seek_subscription(request).await
+            })
         });
         let seeked = response.await.into_result()?.partitions;
         Ok(seeked.into_iter().map(|seeked| (seeked.partition, seeked.offset)).collect())

@@ -35,6 +35,7 @@ pub(crate) fn code(error: &ApiError) -> ErrorCode {
         R::MessageTooLarge | R::BatchTooLarge | R::TooManyMessages => ErrorCode::MESSAGE_TOO_LARGE,
         R::TopicImporting
         | R::TopicInUse
+        | R::WouldDropMessages
         | R::QuotaExceeded
         | R::TooManyTopics
         | R::CatalogFull

@@ -31,6 +31,7 @@ const TAG_END_SUBSCRIPTION: u8 = Tag::EndSubscription as u8;
 const TAG_SETTLE: u8 = Tag::Settle as u8;
 const TAG_DEAD_LETTERS_SENT: u8 = Tag::DeadLettersSent as u8;
 const TAG_SEEK: u8 = Tag::Seek as u8;
+const TAG_REWIND: u8 = Tag::Rewind as u8;
 const TAG_RELEASE: u8 = Tag::Release as u8;
 const TAG_DELETE: u8 = Tag::Delete as u8;
 const TAG_DELETE_TRACKED: u8 = Tag::DeleteTracked as u8;
@@ -163,6 +164,8 @@ pub enum PartitionCommand {
         /// Records from here on are delivered.
         to: Offset,
     },
+    /// Like [`PartitionCommand::Seek`], but the older messages that the subscription owes stay unsettled.
+    Rewind(crate::partition::subscription::Rewind),
     /// Release the delayed messages that are due at `time_ms`. Delayed messages appended later become due after that
     /// time.
     Release {

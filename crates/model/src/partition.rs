@@ -297,6 +297,10 @@ impl PartitionMachine {
                 subscription_reply(self.dead_letters_sent(subscription, next), changes)
             }
             PartitionCommand::Seek { subscription, request, to } => self.apply_seek(index, subscription, request, to),
+            PartitionCommand::Rewind(rewind) => {
+                let changes = self.skip(index);
+                Applied { reply: Reply::Seeked(self.rewind(rewind)), changes, effects: Vec::new() }
+            }
             PartitionCommand::Restore { subscription, request, snapshot } => {
                 self.apply_restore(index, subscription, request, &snapshot)
             }

@@ -32,6 +32,7 @@ mod placement;
 mod producer_expiry;
 mod producer_scopes;
 mod publishers;
+mod rewind;
 mod rewrites;
 mod routes;
 mod scenarios;

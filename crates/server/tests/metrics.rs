@@ -192,7 +192,8 @@ async fn topic_metrics_count_incoming_and_outgoing_messages_and_bytes() {
     }
     drop(stream);
 
-    let request = v1::DeleteSubscriptionRequest { name: "printers".to_owned(), request_id: String::new() };
+    let request =
+        v1::DeleteSubscriptionRequest { name: "printers".to_owned(), request_id: String::new(), force: false };
     nodes::subscriptions(&address).await.delete_subscription(request).await.unwrap();
     let request = v1::DeleteTopicRequest { name: "books".to_owned(), ..Default::default() };
     nodes::topics(&address).await.delete_topic(request).await.unwrap();

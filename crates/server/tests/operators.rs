@@ -206,7 +206,7 @@ async fn subscription_metrics_cover_local_leaders_and_drop_stale_series() {
     assert!(text.contains("# TYPE quorate_subscription_acknowledged_total counter\n"));
     assert!(text.contains("quorate_subscriptions_omitted 0\n"));
 
-    let request = v1::DeleteSubscriptionRequest { name: "billing".to_owned(), request_id: String::new() };
+    let request = v1::DeleteSubscriptionRequest { name: "billing".to_owned(), request_id: String::new(), force: false };
     nodes::subscriptions(&address).await.delete_subscription(request).await.unwrap();
     assert!(!nodes::get(&metrics, "/metrics").await.contains("billing"));
     cluster.stop().await;

@@ -121,7 +121,8 @@ async fn subscription_lifecycle_from_creation_to_deletion() {
     assert_eq!(names(&address, "dead", 0).await, Vec::<String>::new());
 
     // After a deletion the name can be used again, but the new subscription gets a new id.
-    let request = v1::DeleteSubscriptionRequest { name: "billing".to_owned(), request_id: "gone".to_owned() };
+    let request =
+        v1::DeleteSubscriptionRequest { name: "billing".to_owned(), request_id: "gone".to_owned(), force: false };
     client.delete_subscription(request.clone()).await.unwrap();
     assert_eq!(refusal(&get(&address, "billing").await.unwrap_err()).1, "SUBSCRIPTION_NOT_FOUND");
     let remade = subscribe(&address, subscription("billing", "films"), None).await.unwrap();

@@ -70,6 +70,39 @@ async fn every_node_can_return_to_the_older_version_until_a_held_upgrade_is_fini
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_seek_that_must_keep_older_messages_waits_for_the_upgrade() {
+    let mut cluster = Cluster::prepare(1);
+    restart(&mut cluster, 1, OLDER).await;
+    restart(&mut cluster, 1, FEATURE_LEVEL).await;
+    let address = cluster.place(1).client;
+    nodes::create(&address, "orders", 1).await;
+    let subscription = Some(v1::Subscription { name: "billing".into(), topic: "orders".into(), ..Default::default() });
+    let creation = v1::CreateSubscriptionRequest { subscription, ..Default::default() };
+    nodes::subscriptions(&address).await.create_subscription(creation).await.unwrap();
+    nodes::publish(&address, "orders", None, &["owed"]).await;
+
+    let seek = async |address: &str, seconds| {
+        let position = nodes::position(v1::position::Position::Time(prost_types::Timestamp { seconds, nanos: 0 }));
+        let request = v1::SeekSubscriptionRequest { name: "billing".into(), position, ..Default::default() };
+        nodes::subscriptions(address).await.seek_subscription(request).await
+    };
+    let future = 32_503_680_000;
+    seek(&address, 0).await.unwrap();
+    let refused = seek(&address, future).await.expect_err("the hold refuses the command of level 7");
+    assert_eq!(refusal(&refused).1, "WOULD_DROP_MESSAGES");
+    assert!(refused.message().contains("`quorate cluster finish-upgrade`"), "{refused:?}");
+
+    finish(&address).await.unwrap();
+    // This node has no replica, so it must ask the leader what is owed.
+    let other = cluster.join().await.client;
+    nodes::ready(&other).await;
+    seek(&other, future).await.unwrap();
+    let mut stream = nodes::stream::Stream::open(&other, "billing", 1).await;
+    assert_eq!(Vec::from_iter(nodes::stream::texts(&stream.deliveries().await)), ["owed"]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_has_no_upgrade_to_hold() {
     let cluster = Cluster::start_one_with(HOLD).await;
     assert_eq!(level(&cluster.place(1).client).await, (FEATURE_LEVEL, false));

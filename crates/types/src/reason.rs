@@ -130,8 +130,8 @@ reasons! {
         "A quota is used up: that of the caller, or that of all callers together on a topic. The error says which, and what it limits."
         "Wait as long as the error says; the SDK does. If it limits storage, delete messages or shorten their retention. `quorate access quota ls` shows quotas and their use."
     DiskFull "DISK_FULL" RESOURCE_EXHAUSTED No HonourDelay
-        "The node's disk is nearly full, so it takes no more messages."
-        "Free space, add a disk, or shorten the retention of topics."
+        "A disk is nearly full, so no topic takes messages; or it is short of space, and this topic has a large backlog."
+        "Drain or delete the subscription that the error names. Otherwise add space, purge a topic or shorten its retention: a topic keeps finished messages for its kept time even on a full disk."
     QueueFull "QUEUE_FULL" RESOURCE_EXHAUSTED No HonourDelay
         "A partition of a queue has reached its limit on bytes or messages, and its subscriptions still need them."
         "Try again after the delay that the error names; the SDK does. `quorate topic get` names the subscription that needs the oldest message: add consumers to it, or raise the limit."
@@ -214,7 +214,7 @@ reasons! {
         "The text isn't a message id."
         "Use the id as it was returned by publishing or reading."
     InvalidFilter "INVALID_FILTER" INVALID_ARGUMENT No Surface
-        "The filter isn't a CEL expression that returns true or false for a message, or it is too long or nested too deeply."
+        "The filter isn't a CEL expression that returns true or false for a message, or it is too long or nested too deeply. A reader also gets this error if its filter fails for a message."
         "Correct the place that the error names. docs/guides/filters.md says what a filter may look like; `quorate subscription test-filter` tries one on recent messages."
     InvalidPageToken "INVALID_PAGE_TOKEN" INVALID_ARGUMENT NotApplicable Surface
         "The page token isn't one that this list returned."
@@ -255,6 +255,9 @@ reasons! {
     TooManyDeleted "TOO_MANY_DELETED" FAILED_PRECONDITION No Surface
         "Too many separate ranges of messages were deleted or cancelled in the partition."
         "Repeat the call once a rewrite has freed the ranges; `quorate topic get` shows what that waits for."
+    WouldDropMessages "WOULD_DROP_MESSAGES" FAILED_PRECONDITION No Surface
+        "Deleting the subscription, or seeking it to a time, would drop messages that it has yet to finish."
+        "Let its consumers finish them first. To drop them, add `--yes`, or set `force` in the request."
     SnapshotTooLarge "SNAPSHOT_TOO_LARGE" FAILED_PRECONDITION No Surface
         "The subscription's acknowledged messages form too many separate ranges for a snapshot, or for a seek to one."
         "Acknowledge the oldest unacknowledged messages, or seek past them, and try again."

@@ -129,7 +129,7 @@ pub(crate) fn status(status: PartitionStatus) -> v1::SubscriptionPartitionStatus
         unavailable: false,
         lost_total: status.lost_total,
         filtered_total: status.filtered_total,
-        failed_total: status.failed_total,
+        filter_failed_message_id: status.filter_failed_message.map(|id| id.to_string()).unwrap_or_default(),
         expired_total: status.expired_total,
         cancelled_total: status.cancelled_total,
         dead_letters_waiting: status.dead_letters_waiting,

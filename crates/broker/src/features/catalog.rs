@@ -81,6 +81,9 @@ impl Session {
             let mut created = None;
             match &command.change {
                 Some(ResourceChange::RetireTopic(name)) => check_deletable(&self.cluster, name, deadline).await?,
+                Some(ResourceChange::DeleteSubscription(name)) => {
+                    self.check_subscription_deletion(name, false, deadline).await?;
+                }
                 Some(ResourceChange::CreateTopic(topic)) => created = Some(topic.name.clone()),
                 Some(ResourceChange::CreateSubscription(new)) => self.check_new_dead_letter_topic(new).await?,
                 Some(ResourceChange::UpdateSubscription(change)) => {

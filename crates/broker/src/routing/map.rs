@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_model::meta::difference::DIFFERENCE_FORMAT;
-use quorate_model::{ClusterMap, CodecError, GroupId, NodeId, Replica, SubscriptionId};
+use quorate_model::{ClusterMap, CodecError, GroupId, NodeId, Replica};
 use quorate_proto::internal::{WatchMapRequest, WatchMapResponse};
 use tokio::sync::watch;
 use tonic::Status;
 use tracing::{debug, warn};
 
 use super::cluster::Cluster;
-use super::deleted_filters::DeletedFilters;
 use super::peers::{Peers, Traffic};
 use crate::platform::background::Pauses;
 use crate::platform::deadline::Deadline;
@@ -24,23 +23,16 @@ pub(crate) struct MapView {
     newest: Arc<watch::Sender<Arc<ClusterMap>>>,
     /// The metadata group's initial replicas, used until a map lists the current ones.
     initial_voters: Arc<[Replica]>,
-    deleted_filters: Arc<DeletedFilters>,
 }
 
 impl MapView {
     pub(crate) fn new(recovered: ClusterMap, initial_voters: &[Replica]) -> Self {
-        Self {
-            newest: Arc::new(watch::Sender::new(Arc::new(recovered))),
-            initial_voters: initial_voters.into(),
-            deleted_filters: Arc::default(),
-        }
+        Self { newest: Arc::new(watch::Sender::new(Arc::new(recovered))), initial_voters: initial_voters.into() }
     }
 
     /// Adopts a map if it is newer than the current one. Ignores the map of another cluster, whose node may have
     /// taken a peer's address.
     pub(crate) fn offer(&self, map: Arc<ClusterMap>) {
-        // The filters come first, so that no task sees a deletion without its filter.
-        self.deleted_filters.note(&self.current(), &map);
         self.newest.send_if_modified(|newest| {
             let is_foreign = newest.id.zip(map.id).is_some_and(|(own, offered)| own != offered);
             let newer = map.version > newest.version && !is_foreign;
@@ -72,12 +64,6 @@ impl MapView {
 
     pub(crate) fn current(&self) -> Arc<ClusterMap> {
         Arc::clone(&self.newest.borrow())
-    }
-
-    /// The filter that a subscription of a queue had at its deletion; `None` if it had none, or if this node isn't sure
-    /// of it.
-    pub(crate) fn deleted_filter(&self, subscription: SubscriptionId) -> Option<String> {
-        self.deleted_filters.get(subscription)
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<Arc<ClusterMap>> {

@@ -5,6 +5,7 @@ use quorate_model::partition::commit::Handle;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::saga::{sagas_topic, step_subscription};
 use quorate_proto::v1;
+use quorate_proto::v1::preview_removal_request::Target;
 use quorate_proto::v1::test_filter_request::Source;
 
 use super::Governed;
@@ -123,6 +124,11 @@ governed! {
     RedriveDeadLettersRequest |it, needs| needs.on(P::SubscriptionsSeek, &it.name);
     SeekSubscriptionRequest |it, needs| needs.on(P::SubscriptionsSeek, &it.name);
     SnapshotSubscriptionRequest |it, needs| needs.on(P::SubscriptionsGet, &it.name);
+    PreviewRemovalRequest |it, needs| match &it.target {
+        Some(Target::Subscription(name)) => needs.on_attached(P::SubscriptionsGet, name),
+        Some(Target::Topic(name)) => needs.on(P::TopicsGet, name),
+        None => {}
+    };
     TestFilterRequest |it, needs| match &it.source {
         Some(Source::Subscription(name)) => needs.on_topic_of(P::TopicsRead, name),
         Some(Source::Topic(name)) => needs.on(P::TopicsRead, name),

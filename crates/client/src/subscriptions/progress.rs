@@ -23,6 +23,8 @@ pub struct PartitionProgress {
     pub breaker_open_since: Option<SystemTime>,
     /// The error text of the last nack or failed push. Empty unless the caller may consume the subscription.
     pub last_error: String,
+    /// The id of a message for which the filter fails, and which holds up the later ones.
+    pub filter_failed_message: Option<String>,
     /// The accuracy of the partition's backlog and its age.
     pub accuracy: Accuracy,
     /// A limit that holds back messages, with its value: `unsettled`, `gaps`, `dead_letters` or `memory`.
@@ -102,6 +104,7 @@ impl PartitionProgress {
             consumers: status.consumers.iter().map(Consumer::from_wire).collect(),
             consumer_count: status.consumer_count,
             breaker_open_since: time(status.breaker_open_time),
+            filter_failed_message: Some(status.filter_failed_message_id.clone()).filter(|id| !id.is_empty()),
             last_error: status.last_error.clone(),
             accuracy: match status.accuracy() {
                 pb::Accuracy::Exact => Accuracy::default(),

@@ -57,8 +57,6 @@ pub struct SubscriptionNumbers {
 pub struct SkippedTotals {
     /// Messages that the filter didn't match.
     pub filtered: u64,
-    /// Messages for which the filter or the route failed.
-    pub failed: u64,
     /// Messages that expired before they were acknowledged.
     pub expired: u64,
     /// Messages that were cancelled.
@@ -93,7 +91,6 @@ impl Subscription {
     pub fn skipped_totals(&self) -> SkippedTotals {
         self.skipped.values().fold(SkippedTotals::default(), |sum, more| SkippedTotals {
             filtered: sum.filtered + more.filtered,
-            failed: sum.failed + more.failed,
             expired: sum.expired + more.expired,
             cancelled: sum.cancelled + more.cancelled,
         })
@@ -102,12 +99,7 @@ impl Subscription {
 
 impl From<&pb::SubscriptionPartitionStatus> for SkippedTotals {
     fn from(status: &pb::SubscriptionPartitionStatus) -> Self {
-        Self {
-            filtered: status.filtered_total,
-            failed: status.failed_total,
-            expired: status.expired_total,
-            cancelled: status.cancelled_total,
-        }
+        Self { filtered: status.filtered_total, expired: status.expired_total, cancelled: status.cancelled_total }
     }
 }
 

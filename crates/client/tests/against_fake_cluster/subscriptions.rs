@@ -96,6 +96,17 @@ async fn list_reads_all_pages_and_update_masks_the_changed_fields() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_seek_to_a_time_reaches_an_older_node_only_with_force() {
+    let cluster = FakeCluster::start(1, 1);
+    let subscriptions = cluster.client(&[1]).subscriptions();
+    let refused = subscriptions.seek("billing", Start::Time(5)).await.unwrap_err();
+    assert!(refused.to_string().contains("needs `force`") && cluster.seeks().is_empty(), "{refused}");
+
+    subscriptions.force().seek("billing", Start::Time(5)).await.unwrap();
+    assert!(cluster.seeks()[0].force);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_partial_seek_is_retried_with_the_same_request() {
     let cluster = FakeCluster::start(1, 1);
     let subscriptions = cluster.client(&[1]).subscriptions();

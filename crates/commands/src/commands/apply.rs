@@ -67,11 +67,13 @@ impl Apply {
                 .iter()
                 .try_for_each(&mut report)?;
         } else {
+            let mut has_agreed = self.confirmation.yes;
             if self.confirmation.is_needed() {
                 let steps = plan::plan(&resources, &Existing::load(&client, &resources).await?, prune)?;
-                self.confirmation.ask(&client, &Vec::from_iter(steps.iter().filter_map(Step::removal))).await?;
+                let removals = Vec::from_iter(steps.iter().filter_map(Step::removal));
+                has_agreed = self.confirmation.ask(&client, &removals).await?;
             }
-            resources.apply(&client, prune, self.parallel, &mut report).await?;
+            resources.apply(&client, prune, self.parallel, has_agreed, &mut report).await?;
         }
         match changes {
             _ if output.is_json() => Ok(()),
@@ -85,7 +87,7 @@ impl Apply {
 impl Resources {
     /// Creates and updates the resources without printing anything.
     pub(crate) async fn apply_quietly(&self, client: &Client) -> Result<(), Failure> {
-        self.apply(client, None, false, &mut |_| Ok(())).await
+        self.apply(client, None, false, false, &mut |_| Ok(())).await
     }
 
     async fn apply(
@@ -93,6 +95,7 @@ impl Resources {
         client: &Client,
         prune: Option<&Pattern>,
         is_parallel: bool,
+        has_agreed: bool,
         report: &mut impl FnMut(&Step) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let conflicts = [Reason::TopicExists, Reason::SubscriptionExists, Reason::EtagMismatch];
@@ -101,7 +104,7 @@ impl Resources {
             let steps = plan::plan(self, &Existing::load(client, self).await?, prune)?;
             let batches = if is_parallel { plan::batches(&steps) } else { Vec::from_iter(steps.chunks(1)) };
             for batch in batches {
-                let results = join_all(batch.iter().map(|step| step.execute(client))).await;
+                let results = join_all(batch.iter().map(|step| step.execute(client, has_agreed))).await;
                 // Every change that was made is reported, also one that was sent together with a failed one.
                 let mut failed = None;
                 for (step, result) in batch.iter().zip(results) {

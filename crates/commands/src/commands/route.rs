@@ -10,7 +10,7 @@ use super::subscription::owners::Owners;
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, print_line};
-use crate::removal::{Confirmation, Removal};
+use crate::removal::{Confirmation, Removal, forcing};
 use crate::values::{pair, position};
 use clap::{Args, Subcommand, ValueEnum};
 use quorate_client::{Route, RouteStrategy, Routes, Start};
@@ -199,8 +199,8 @@ impl RouteCommand {
             Self::Update(update) => update.run(routes, output).await,
             Self::Delete { name, confirmation } => {
                 routes.get(name).await?;
-                confirmation.ask(&client, &[Removal::Subscription(name)]).await?;
-                routes.delete(name).await?;
+                let has_agreed = confirmation.ask(&client, &[Removal::Subscription(name)]).await?;
+                forcing(&client, has_agreed).delete(name).await?;
                 if output.is_json() { Ok(()) } else { print_line(&format!("route {name} deleted")) }
             }
         }

@@ -19,18 +19,18 @@ use crate::arguments::with_default;
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, print_line, split_lines};
-use crate::removal::{Confirmation, Removal};
+use crate::removal::{Confirmation, Removal, forcing};
 use crate::values::pair;
 use clap::{Args, Subcommand};
 use controls::ControlOptions;
 use quorate_client::{
-    Client, DeadLetterPolicy, DeliveryControls, Reason, RetryPolicy, Start, SubscriptionSpec, SubscriptionUpdate,
+    Client, DeadLetterPolicy, DeliveryControls, Reason, RetryPolicy, SubscriptionSpec, SubscriptionUpdate,
     Subscriptions,
 };
 use quorate_model::period::parse_duration;
 use row::{Row, describe, report};
 use serde::Serialize;
-use start::{FirstMessage, check_unhandled, first_message};
+use start::{FirstMessage, first_message};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use test_filter::TestFilter;
@@ -82,6 +82,8 @@ pub(crate) enum SubscriptionCommand {
     Seek(seek::Seek),
     Snapshot(snapshot::Take),
     /// Delete a subscription; the messages stay in the topic
+    ///
+    /// In a queue that has another subscription, the jobs in its backlog are lost. That needs a confirmation or --yes.
     Delete {
         /// Name of the subscription
         name: String,
@@ -110,8 +112,8 @@ pub(crate) struct Create {
     #[arg(short, long)]
     topic: String,
     /// Position to start from in every partition: `earliest`, `latest`, an offset, or a time such as
-    /// 2026-01-31T12:00:00Z or `2h ago`. In a queue also `unhandled`: the jobs that nobody has handled, and new ones
-    /// [default: latest, or earliest in a queue]
+    /// 2026-01-31T12:00:00Z or `2h ago`. `unhandled` is the default: new messages, and in a queue also the jobs that
+    /// nobody has handled
     #[arg(long, value_name = "POSITION", value_parser = first_message, allow_hyphen_values = true)]
     from: Option<FirstMessage>,
     /// Deliver messages with the same ordering key in order
@@ -201,12 +203,12 @@ impl SubscriptionCommand {
             SubscriptionCommand::Pause { name } => report(&subscriptions.pause(name).await?, "paused", output),
             SubscriptionCommand::Resume { name } => report(&subscriptions.resume(name).await?, "resumed", output),
             SubscriptionCommand::Redrive(redrive) => redrive.run(&subscriptions, output).await,
-            SubscriptionCommand::Seek(seek) => seek.run(&subscriptions, output).await,
+            SubscriptionCommand::Seek(seek) => seek.run(&client, output).await,
             SubscriptionCommand::Snapshot(take) => take.run(&subscriptions, output).await,
             SubscriptionCommand::TestFilter(test) => test.run(&subscriptions, output).await,
             SubscriptionCommand::Delete { name, confirmation } => {
-                confirmation.ask(&client, &[Removal::Subscription(name)]).await?;
-                subscriptions.delete(name).await?;
+                let has_agreed = confirmation.ask(&client, &[Removal::Subscription(name)]).await?;
+                forcing(&client, has_agreed).delete(name).await?;
                 if output.is_json() { Ok(()) } else { print_line(&format!("subscription {name} deleted")) }
             }
         }
@@ -229,21 +231,9 @@ async fn get(subscriptions: &Subscriptions, name: &str, rate: bool, output: Outp
 
 impl Create {
     async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
-        let mut spec = self.spec()?;
+        let spec = self.spec()?;
         let none = DeliveryControls::default();
         let wanted = self.controls.over(&none).map_err(Failure::usage)?;
-        if self.from == Some(FirstMessage::Unhandled) {
-            check_unhandled(client, &self.topic).await?;
-        }
-        if self.from.is_none() {
-            match client.topics().get(&self.topic).await {
-                Ok(topic) => spec.start = topic.queue.then_some(Start::Earliest),
-                Err(error) if error.retryable() => return Err(error.into()),
-                // The look-up only finds out whether the topic is a queue. The creation reports a missing topic itself,
-                // and may be allowed to a caller who can't look the topic up.
-                Err(_) => {}
-            }
-        }
         let subscriptions = controls::changing(client.subscriptions(), &none, &wanted).starting_paused(self.paused);
         if !self.if_missing {
             let subscription = subscriptions.create(spec).await?;
@@ -258,7 +248,7 @@ impl Create {
     fn spec(&self) -> Result<SubscriptionSpec, Failure> {
         let chosen = &self.settings;
         Ok(SubscriptionSpec {
-            start: if let Some(FirstMessage::At(start)) = self.from { Some(start) } else { None },
+            start: self.from.and_then(|FirstMessage(start)| start),
             ack_deadline: chosen.ack_deadline,
             retry_policy: chosen.retry.clone(),
             dead_letter_policy: chosen.dead_letters_over(None)?,

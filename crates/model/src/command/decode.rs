@@ -142,6 +142,7 @@ impl PartitionCommand {
                 let (time_ms, idle_ms) = codec::decode("expiry of producers", tag, limit, bytes)?;
                 return Ok(Self::ExpireProducers { time_ms, idle_ms });
             }
+            Some(&tag @ super::TAG_REWIND) => return codec::decode("rewind", tag, limit, bytes).map(Self::Rewind),
             Some(&TAG_REDRIVE) => return codec::decode("redrive", TAG_REDRIVE, limit, bytes).map(Self::Redrive),
             Some(&tag @ (TAG_ACCOUNT | super::TAG_ACCOUNT_OUTCOMES)) => {
                 let accounting: super::Accounting = codec::decode("accounting", tag, limit, bytes)?;

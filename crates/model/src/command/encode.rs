@@ -108,6 +108,7 @@ impl PartitionCommand {
             PartitionCommand::ExpireProducers { time_ms, idle_ms } => {
                 return codec::encode(super::TAG_EXPIRE_PRODUCERS, &(time_ms, idle_ms));
             }
+            PartitionCommand::Rewind(rewind) => return codec::encode(super::TAG_REWIND, rewind),
             PartitionCommand::Redrive(redrive) => return codec::encode(TAG_REDRIVE, redrive),
             PartitionCommand::Account(accounting) => return codec::encode(accounting.tag() as u8, accounting),
             PartitionCommand::Schedules(step) if !step.details.is_empty() => {

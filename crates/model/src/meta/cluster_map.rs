@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::{Access, Caller, KeyHash, PrivateKey};
 use crate::codec::{self, CodecError};
 use crate::ids::{ClusterId, GroupId, NodeId, PartitionId, ReplicaId, SubscriptionId, TopicId};
-use crate::level::{self, FIRST_LEVEL};
+use crate::level::{self, FEATURE_LEVEL, FIRST_LEVEL};
 use crate::machine::MachineKind;
 use crate::meta::catalog::Catalog;
 use crate::meta::deduplication::DeduplicationWindows;
@@ -23,6 +23,7 @@ use crate::meta::{
     TopicState,
 };
 use crate::names::{KeyName, TopicName};
+use crate::sabotage::{Bug, is_planted};
 
 const WHAT: &str = "cluster map";
 
@@ -167,6 +168,9 @@ impl ClusterMap {
     /// The highest feature level that may be written now. It is level 1 until all initial voters have registered,
     /// because their feature levels are unknown until then.
     pub fn writable_level(&self) -> u32 {
+        if is_planted(Bug::LevelNotAsked) {
+            return FEATURE_LEVEL;
+        }
         if self.metadata.replicas.is_empty() { FIRST_LEVEL } else { self.level }
     }
 

@@ -15,6 +15,7 @@ mod fate;
 mod invariants;
 mod outcomes;
 mod redrive;
+mod rewind;
 mod settled;
 mod snapshot;
 mod state;
@@ -31,12 +32,13 @@ pub(super) use apply::SettlementDetails;
 pub use backlog::{ATTEMPTS_BUCKETS, BacklogStats};
 pub use dead_letters::{DeadLetter, DeadLetterOutbox};
 pub(super) use ends::EndsBySubscription;
-pub use ends::{EndsStep, FilterVersion, KnownEnds};
+pub use ends::{EndsStep, FilterVersion};
 pub use exclusions::{Accounting, ExclusionCounters, Exclusions, Lost, limited_error};
 pub use fate::{End, Fate, SkipReason};
 pub use outcomes::{Outcomes, OutcomesBySubscription};
 pub use quorate_types::position::{Lane, LanePosition, Position};
 pub use redrive::{MessageRedrives, Redrive, RedriveLog, RedriveMessage};
+pub use rewind::{OwedOffsets, REWIND_LEVEL, Rewind};
 pub use settled::Settled;
 pub use snapshot::{Snapshot, SubscriptionSnapshot};
 pub use unmatched::{Unmatched, UnmatchedRange};
@@ -65,7 +67,8 @@ pub struct SubscriptionState {
     tally: DeliveryCounters,
     /// The messages that the subscription doesn't get, although they follow its start. These are the cancelled messages
     /// and, until the next seek, the jobs that were handled before the subscription was created. A seek to a snapshot
-    /// restores the snapshot's. A checkpoint stores this field separately, as [`SkippedBySubscription`].
+    /// restores the snapshot's, and a [`Rewind`] skips the older messages that aren't owed. A checkpoint stores this
+    /// field separately, as [`SkippedBySubscription`].
     #[serde(skip)]
     pub(super) skipped: Option<Arc<OffsetFilter>>,
     /// The record of the messages that ended without an ack. A checkpoint stores this field separately, as

@@ -6,7 +6,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::subscription::{
-    Accounting, Lane, MessageRedrives, Position, RedriveMessage, Settlement, SubscriptionState, Unmatched,
+    Accounting, Lane, MessageRedrives, Position, RedriveMessage, Rewind, Settlement, SubscriptionState, Unmatched,
 };
 use super::{Acknowledged, RouteTransaction};
 use crate::command::PartitionCommand;
@@ -224,6 +224,7 @@ impl History {
             PartitionCommand::Seek { subscription, request, to } if *subscription == self.subscription => {
                 self.seek(*request, self.position.offset() < *to);
             }
+            PartitionCommand::Rewind(it) if it.subscription == self.subscription => self.rewind(it),
             PartitionCommand::Restore { subscription, request, snapshot } if *subscription == self.subscription => {
                 self.seek(*request, snapshot.is_settled(self.position));
             }
@@ -275,6 +276,16 @@ impl History {
                 self.is_settled = false;
                 self.events.push((None, Event::Redriven));
             }
+        }
+    }
+
+    /// A rewind is no event for an older message, which keeps its state and its attempts.
+    fn rewind(&mut self, rewind: &Rewind) {
+        if self.position.offset() >= rewind.to {
+            self.seek(rewind.request, false);
+        } else if self.last_seek.replace(rewind.request) != Some(rewind.request) {
+            self.generation = self.generation.wrapping_add(1);
+            self.is_settled |= self.attempts == 0 && !rewind.owed.offsets.contains(self.position.offset());
         }
     }
 

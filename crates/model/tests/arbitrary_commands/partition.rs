@@ -56,6 +56,7 @@ const COMMANDS: &[Make] = &[
         snapshot: g.value(""),
     },
     restore_with_skips,
+    |g| PartitionCommand::Rewind(g.value("")),
     |g| PartitionCommand::Delete { ranges: g.value("") },
     |g| PartitionCommand::DeleteTracked { ranges: g.value("") },
     |g| PartitionCommand::Transact(g.value("")),

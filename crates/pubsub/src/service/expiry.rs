@@ -6,7 +6,7 @@ use quorate_broker::background::Background;
 use quorate_broker::limits::SETTLEMENT_TIMEOUT;
 use quorate_broker::{ApiError, Deadline, Session};
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner};
-use quorate_model::{ClusterMap, SubscriptionId};
+use quorate_model::{ClusterMap, Reason, SubscriptionId};
 use tracing::info;
 
 use super::documents::{Stored, commit};
@@ -47,8 +47,11 @@ async fn expire(session: &Session, periods_led: &mut u32) -> Result<(), ApiError
     for command in expired(&map, now_ms) {
         let kind = command.kind;
         let name = command.name.clone();
-        let deleted = carry_out(session, command).await;
-        result = result.and(deleted.inspect(|()| info!(?kind, name, "deleted because it has expired")));
+        match carry_out(session, command).await {
+            // A queue's subscription doesn't expire while that would drop its jobs.
+            Err(error) if error.reason() == Reason::WouldDropMessages => {}
+            deleted => result = result.and(deleted.inspect(|()| info!(?kind, name, "deleted because it has expired"))),
+        }
     }
     result
 }

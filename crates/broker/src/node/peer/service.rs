@@ -20,6 +20,7 @@ use crate::features::kafka::engine::coordinator::consumer_groups::logs::led_rang
 use crate::features::messages::trace::trace;
 use crate::features::requests::api::pass_here;
 use crate::features::streams;
+use crate::features::subscriptions::api::removal::count_owed;
 use crate::features::transactions::api::pending;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -201,6 +202,15 @@ service!(
             request: Request<wire::GetSubscriptionStatusRequest>,
         ) -> Result<Response<wire::GetSubscriptionStatusResponse>, Status> {
             self.unary("GetSubscriptionStatus", self.subscription_status(request.into_inner())).await
+        }
+
+        async fn count_owed(
+            &self,
+            request: Request<wire::CountOwedRequest>,
+        ) -> Result<Response<wire::CountOwedResponse>, Status> {
+            let group = self.led(request.get_ref().group_id);
+            let count = async { count_owed(&self.broker.dispatch, &group?, request.into_inner()).await };
+            self.unary("CountOwed", count).await
         }
 
         async fn transfer_leader(

@@ -112,6 +112,13 @@ impl SubscriptionService for Node {
         Ok(Response::new(pb::SeekSubscriptionResponse { partitions: seeked.collect() }))
     }
 
+    async fn preview_removal(
+        &self,
+        _: Request<pb::PreviewRemovalRequest>,
+    ) -> Result<Response<pb::PreviewRemovalResponse>, Status> {
+        Err(Status::unimplemented("an older node"))
+    }
+
     async fn snapshot_subscription(
         &self,
         _: Request<pb::SnapshotSubscriptionRequest>,

@@ -16,7 +16,7 @@ use super::schemas::DeclaredSchema;
 use super::{Resources, schedules};
 use crate::commands::subscription::controls::changing;
 use crate::failure::Failure;
-use crate::removal::Removal;
+use crate::removal::{Removal, forcing};
 use crate::terminal::notice;
 
 /// The most requests about schedules that are in flight together. Each change waits for the disks of a quorum, so
@@ -380,9 +380,9 @@ impl Step {
         [first].into_iter().chain(changes).collect()
     }
 
-    pub(super) async fn execute(&self, client: &Client) -> Result<(), ClientError> {
+    pub(super) async fn execute(&self, client: &Client, has_agreed: bool) -> Result<(), ClientError> {
         let topics = client.topics();
-        let subscriptions = client.subscriptions();
+        let subscriptions = forcing(client, has_agreed);
         let name = &self.name;
         let is_gone = |error: ClientError, reason| if error.is(reason) { Ok(()) } else { Err(error) };
 

@@ -66,7 +66,7 @@ impl Consumers {
 
     /// Deletes the subscription.
     pub(super) async fn remove(subscription: String, client: &Client) -> Result<(), Failure> {
-        client.subscriptions().delete(&subscription).await.map_err(|error| {
+        client.subscriptions().force().delete(&subscription).await.map_err(|error| {
             Failure::from(error).during(format!("deleting {subscription}, which this benchmark had created"))
         })
     }

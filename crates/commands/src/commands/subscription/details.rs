@@ -29,6 +29,8 @@ pub(super) struct Details {
     consumers: Vec<ConsumerRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
     last_error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    filter_failed_message: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -60,6 +62,7 @@ impl Details {
             share_group: subscription.share_group.clone(),
             max_deliveries_per_second: controls.max_deliveries_per_second,
             last_error: errors.find(|error| !error.is_empty()).cloned(),
+            filter_failed_message: progress.values().find_map(|it| it.filter_failed_message.clone()),
             breaker: controls.circuit_breaker.map(|it| BreakerRow {
                 failure_percent: it.failure_percent,
                 window: it.window,
@@ -96,6 +99,10 @@ impl Details {
             ("rate limit", self.max_deliveries_per_second.map(|it| format!("{it} per second")).unwrap_or_default()),
             ("push", push_text(&subscription.controls)),
             ("state", state),
+            (
+                "blocked",
+                self.filter_failed_message.iter().map(|id| format!("the filter fails for message {id}")).collect(),
+            ),
             ("last error", self.last_error.clone().unwrap_or_default()),
         ];
         let facts = facts.into_iter().chain(self.consumers.iter().map(|it| ("consumer", it.text())));

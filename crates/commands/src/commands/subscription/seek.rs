@@ -3,18 +3,19 @@
 use super::snapshot;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::removal::{Confirmation, Removal, forcing};
 use crate::terminal::notice;
 use crate::values::{position, shown_time};
 use clap::Args;
-use quorate_client::{ClientError, Start, Subscriptions};
+use quorate_client::{Client, ClientError, Start};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// Move a subscription to another position in its topic, to deliver messages again or to skip them
 ///
-/// Messages before the position are skipped. Messages after it are delivered, also those that were acknowledged
-/// already. Subscribers stay connected.
+/// Messages after the position are delivered, also those that were acknowledged already. Messages before it are
+/// skipped, but a seek to a time keeps the unfinished ones unless it has --yes. Subscribers stay connected.
 #[derive(Debug, Args)]
 pub(crate) struct Seek {
     /// Name of the subscription
@@ -30,6 +31,8 @@ pub(crate) struct Seek {
     /// Partition to seek; may be repeated [default: all]
     #[arg(short, long)]
     partition: Vec<u32>,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 /// The new positions, as JSON.
@@ -46,10 +49,13 @@ struct Place {
 }
 
 impl Seek {
-    pub(super) async fn run(&self, subscriptions: &Subscriptions, output: Output) -> Result<(), Failure> {
-        if let Some(Start::Time(ms)) = self.to {
-            notice!("moving subscription {} to {}", self.name, shown_time(ms));
+    pub(super) async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
+        match self.to {
+            Some(Start::Time(ms)) => notice!("moving subscription {} to {}", self.name, shown_time(ms)),
+            Some(to) => _ = self.confirmation.ask(client, &[Removal::Seek(&self.name, to, &self.partition)]).await?,
+            None => {}
         }
+        let subscriptions = forcing(client, self.confirmation.yes);
         let moved = match (&self.to_snapshot, self.to) {
             (Some(file), _) => subscriptions.restore(&self.name, snapshot::read(file)?).await,
             (None, Some(to)) if self.partition.is_empty() => subscriptions.seek(&self.name, to).await,

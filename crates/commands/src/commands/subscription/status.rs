@@ -18,8 +18,8 @@ const CONCURRENT_REQUESTS: usize = 8;
 const RATE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The headings of [`Numbers::cells`].
-const COLUMNS: [&str; 9] =
-    ["backlog", "oldest", "in flight", "retrying", "acknowledged", "redelivered", "dead", "lost", "failed"];
+const COLUMNS: [&str; 8] =
+    ["backlog", "oldest", "in flight", "retrying", "acknowledged", "redelivered", "dead", "lost"];
 
 /// A subscription's backlog and totals, as JSON.
 #[derive(Serialize)]
@@ -68,7 +68,6 @@ struct Numbers {
     dead_lettered_total: u64,
     lost_total: u64,
     filtered_total: u64,
-    failed_total: u64,
     expired_total: u64,
     cancelled_total: u64,
     dead_letters_waiting: u64,
@@ -262,7 +261,6 @@ impl Numbers {
             dead_lettered_total: numbers.dead_lettered_total,
             lost_total: numbers.lost_total,
             filtered_total: skipped.filtered,
-            failed_total: skipped.failed,
             expired_total: skipped.expired,
             cancelled_total: skipped.cancelled,
             dead_letters_waiting: numbers.dead_letters_waiting,
@@ -290,7 +288,6 @@ impl Numbers {
             self.redelivered_total,
             self.dead_lettered_total,
             self.lost_total,
-            self.failed_total,
         ];
         let counts = counts.map(|count| format!("{mark}{count}"));
         [format!("{sign}{}", self.backlog_messages), age].into_iter().chain(counts).collect()

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::outcomes::failures;
 use super::{Outcomes, Position, Retry, SubscriptionState, count};
 use crate::ids::{Offset, SubscriptionId};
-use crate::partition::{OffsetSet, PartitionMachine};
+use crate::partition::{OffsetFilter, OffsetSet, PartitionMachine};
 
 /// The replicated state of one message in one subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,6 +140,8 @@ impl PartitionMachine {
         let no_outcomes = Outcomes::default();
         let outcomes = state.outcomes.as_deref().unwrap_or(&no_outcomes);
         let skipped = |reason: SkipReason| Fate::Ended(End::Skipped(reason));
+        // A rewind lists the older messages that it keeps, whereas a new subscription lists the jobs that it skips.
+        let is_rewound = |filter: &Arc<OffsetFilter>| !filter.skips_listed && filter.skips(offset);
 
         if outcomes.cancelled.contains(offset) {
             Fate::Ended(End::Cancelled)
@@ -157,6 +159,8 @@ impl PartitionMachine {
             skipped(SkipReason::Failed)
         } else if !matches {
             skipped(SkipReason::Filter)
+        } else if state.last_seek.is_some() && state.skipped.as_ref().is_some_and(is_rewound) {
+            skipped(SkipReason::Start)
         } else if state.skipped.as_ref().is_some_and(|skipped| skipped.skips(offset)) {
             // An export adds the messages that a filter or a route has failed to `skipped`, so in an imported partition
             // the reason is unknown.

@@ -2,18 +2,21 @@
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use quorate_model::limits::REQUEST_ID_BYTES_MAX;
-use quorate_model::{Executed, Offset, PartitionCommand, Reason, Reply, SubscriptionName};
+use quorate_model::partition::subscription::{OwedOffsets, REWIND_LEVEL, Rewind};
+use quorate_model::{Executed, Offset, PartitionCommand, Reason, Reply, SubscriptionInfo, SubscriptionName};
 use quorate_proto::v1;
+use tokio::time::sleep;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::snapshot::restores;
 use crate::log::convert;
 use crate::log::convert::positions::targets;
+use crate::log::read::Start;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::PEER_CALLS_AT_ONCE;
 use crate::platform::partition::Partition;
-use crate::routing::router::Routing;
+use crate::routing::router::{LEADER_POLL, Routing};
 use crate::session::Session;
 use crate::session::operations::unary_operations;
 
@@ -29,7 +32,7 @@ impl Session {
         request: v1::SeekSubscriptionRequest,
         deadline: Deadline,
     ) -> Result<v1::SeekSubscriptionResponse, ApiError> {
-        let v1::SeekSubscriptionRequest { name, position, partitions, request_id, snapshot } = request;
+        let v1::SeekSubscriptionRequest { name, position, partitions, request_id, snapshot, force } = request;
         let name = SubscriptionName::parse(&name)?;
         let request = request_number(&request_id)?;
         // Catches up with the map, to include partitions that were just added.
@@ -37,14 +40,19 @@ impl Session {
         let info = self.cluster.subscription(name.as_str()).await?;
         self.cluster.check_open(info.topic).await?;
         let all = self.partitions_of(&info).await?;
-        let subscription = info.id;
+        let info = &*info;
 
         let commands: Vec<(Partition, PartitionCommand)> = if snapshot.is_empty() {
             let whole = position.map(|position| convert::start(position, "position")).transpose()?;
             let targets = targets(all, whole, partitions, "position")?;
             let targets = stream::iter(targets).map(|(partition, start)| async move {
                 let to = self.cluster.offset_in(&partition, start, "position", deadline).await?;
-                Ok::<_, ApiError>((partition, PartitionCommand::Seek { subscription, request, to }))
+                let command = if matches!(start, Start::Time(_)) && !force {
+                    Box::pin(self.seek_keeping_owed(&partition, info, request, to, deadline)).await?
+                } else {
+                    PartitionCommand::Seek { subscription: info.id, request, to }
+                };
+                Ok::<_, ApiError>((partition, command))
             });
             targets.buffered(PEER_CALLS_AT_ONCE).try_collect().await?
         } else if position.is_some() || !partitions.is_empty() {
@@ -55,8 +63,7 @@ impl Session {
             restores(all, map.subscriptions_of(info.topic).len(), info.id, request, &snapshot)?
         };
 
-        self.audit("subscriptions.seek", name.as_str(), described(&commands), deadline).await?;
-        let info = &info;
+        self.audit("subscriptions.seek", name.as_str(), described(&commands, force), deadline).await?;
         let moved: Vec<(u32, Result<Offset, ApiError>)> = stream::iter(commands)
             .map(|(partition, command)| async move {
                 // The subscription is begun in the partition before it is moved. Otherwise a partition that never had a
@@ -71,6 +78,44 @@ impl Session {
             .collect()
             .await;
         answer(moved)
+    }
+
+    /// Builds a command that delivers the messages from `to` on again, and drops no older one that is owed.
+    async fn seek_keeping_owed(
+        &self,
+        partition: &Partition,
+        info: &SubscriptionInfo,
+        request: u64,
+        to: Offset,
+        deadline: Deadline,
+    ) -> Result<PartitionCommand, ApiError> {
+        let subscription = info.id;
+        self.begin_in(partition, info, deadline).await?;
+        if self.cluster.map.current().writable_level() < REWIND_LEVEL {
+            // The leader may be older, and the status is what every version answers.
+            let first_owed = self.status_in(partition, info, deadline).await.lowest_owed_offset;
+            if first_owed.ok_or_else(|| ApiError::no_leader(&partition.label()))? >= to.get() {
+                return Ok(PartitionCommand::Seek { subscription, request, to });
+            }
+            let text = format!(
+                "subscription {} owes messages of {} from before that time, which a seek can keep only once the \
+                 cluster's upgrade is finished (`quorate cluster finish-upgrade`)",
+                info.name,
+                partition.label()
+            );
+            return Err(ApiError::new(Reason::WouldDropMessages, text).with("partition", &partition.id.index));
+        }
+
+        // Messages that aren't searched yet count as owed, and would be delivered again. Each call continues the search.
+        loop {
+            let counted = self.count_owed_in(partition, info.name.as_str(), to, true, deadline).await?;
+            if !counted.estimated {
+                let too_large = |error| ApiError::new(Reason::SnapshotTooLarge, format!("{}: {error}", info.name));
+                let owed = OwedOffsets::decode(&counted.offsets).map_err(too_large)?;
+                return Ok(PartitionCommand::Rewind(Rewind { subscription, request, to, owed }));
+            }
+            deadline.limit(sleep(LEADER_POLL)).await.map_err(|_| ApiError::unanswered(Executed::No))?;
+        }
     }
 
     async fn move_in(
@@ -98,12 +143,14 @@ impl Session {
 }
 
 /// Describes the target of a seek, for the audit log.
-fn described(commands: &[(Partition, PartitionCommand)]) -> String {
+fn described(commands: &[(Partition, PartitionCommand)], force: bool) -> String {
     let places = commands.iter().map(|(partition, command)| match command {
-        PartitionCommand::Seek { to, .. } => format!("partition {} to offset {to}", partition.id.index),
+        PartitionCommand::Seek { to, .. } | PartitionCommand::Rewind(Rewind { to, .. }) => {
+            format!("partition {} to offset {to}", partition.id.index)
+        }
         _ => format!("partition {} to a snapshot", partition.id.index),
     });
-    places.collect::<Vec<_>>().join(", ")
+    places.chain(force.then(|| "with force".to_owned())).collect::<Vec<_>>().join(", ")
 }
 
 /// The number by which partitions recognize a retried request. A request without an id gets a new number each time.

@@ -33,6 +33,11 @@ impl Session {
         let partitions = stream::iter(self.partitions_of(&subscription).await?).map(|partition| {
             let subscription = &subscription;
             async move {
+                // A subscription that takes the unhandled jobs has no position until it has begun.
+                let map = self.cluster.map.current();
+                if map.takes_unhandled(subscription) && !map.is_importing(subscription.topic) {
+                    self.begin_in(&partition, subscription, deadline).await?;
+                }
                 let snapshot = self.snapshot_in(&partition, subscription, deadline).await?;
                 Ok::<_, ApiError>((partition.id.index, snapshot))
             }
@@ -53,7 +58,7 @@ impl Session {
         Ok(v1::SnapshotSubscriptionResponse { snapshot })
     }
 
-    pub(super) async fn snapshot_in(
+    async fn snapshot_in(
         &self,
         partition: &Partition,
         subscription: &SubscriptionInfo,

@@ -39,7 +39,7 @@ impl Session {
     }
 
     /// The status in one partition. Doesn't wait for an election, because the status is only informational.
-    async fn status_in(
+    pub(super) async fn status_in(
         &self,
         partition: &Partition,
         subscription: &SubscriptionInfo,
