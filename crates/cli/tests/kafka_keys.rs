@@ -23,7 +23,7 @@ fn check(topic_flags: &str) {
     };
     Kafka::new(&cluster, None).produce_all("source", KEYS.map(record).into(), None).unwrap();
     run("quorate sub worker --count 8 --nack down --dead-letter; quorate read dead --from earliest --count 8
-        quorate topic update source --retention 30d; quorate dlq redrive dead");
+        quorate topic update source --retention 30d; quorate dlq redrive dead --to source");
     for (topic, count) in [("dead", 8), ("source", 16), ("copy", 16)] {
         let messages = cluster.line(&format!("read {topic} --from earliest --count {count} -o json")).ok().objects();
         assert_eq!(Vec::from_iter(messages.iter().map(|it| it["partition"].clone())), vec![0; count], "{topic}");
@@ -50,7 +50,7 @@ fn a_redrive_keeps_the_producers_partition_after_a_topic_update_that_adds_no_par
     let record = |number| KafkaRecord { timestamp_ms, ..KafkaRecord::of("v").keyed(format!("key-{number}")) };
     Kafka::new(&cluster, None).produce_all("source", (0..16).map(record).collect(), None).unwrap();
     run("quorate sub worker --count 16 --nack down --dead-letter; quorate read dead --from earliest --count 16
-        quorate topic update source --retention 30d; quorate dlq redrive dead");
+        quorate topic update source --retention 30d; quorate dlq redrive dead --to source");
     let messages = cluster.line("read source --from earliest --count 32 -o json").ok().objects();
     assert_eq!(Vec::from_iter(messages.iter().map(|it| it["partition"].clone())), vec![0; 32]);
 }

@@ -149,10 +149,9 @@ fn dead_letters_are_listed_shown_and_published_again() {
     assert_eq!(row(), dead, "nothing was changed");
 
     // A failed run that has redriven nothing deletes the subscription that it created to track its progress.
-    let subscriptions = || cluster.run(&["subscription", "ls", "-o", "json"]).ok().objects().len();
-    cluster.run(&["dlq", "redrive", "dregs", "--to", "nowhere"]).fails(1, &["TOPIC_NOT_FOUND", "nowhere", "--to"]);
-    cluster.run(&["dlq", "redrive", "tea"]).fails(1, &["tea 0@0", "isn't a dead letter"]);
-    assert_eq!(subscriptions(), 1, "that of the waiters");
+    cluster.run(&["dlq", "redrive", "tea", "--to", "nowhere"]).fails(1, &["TOPIC_NOT_FOUND", "nowhere", "--to"]);
+    cluster.run(&["dlq", "redrive", "tea"]).fails(1, &["3 messages not redriven", "--to"]);
+    cluster.line("subscription get quorate.redrive.tea").fails(1, &["SUBSCRIPTION_NOT_FOUND"]);
 
     // The first run redrives one dead letter, the second the other two, and the third none.
     for (flags, redriven) in [(&["--count", "1"][..], 1), (&["--rate", "100"], 2), (&[], 0)] {
@@ -160,17 +159,13 @@ fn dead_letters_are_listed_shown_and_published_again() {
         assert_eq!((&done["redriven"], &done["topic"]), (&redriven.into(), &"dregs".into()));
     }
     assert_eq!((&row()["dead_letters"], &row()["not_redriven"]), (&3.into(), &0.into()));
-    let tea = read(&cluster, "tea");
-    assert_eq!(data(&tea), ["one", "two", "three", "one", "two", "three"]);
-    for (first, again) in tea[..3].iter().zip(&tea[3..]) {
-        assert_eq!((&first["ordering_key"], &first["attributes"]), (&again["ordering_key"], &again["attributes"]));
-    }
+    assert_eq!(data(&cluster.line("sub waiters --count 3 -o json").ok().objects()), ["one", "two", "three"]);
+    assert_eq!(data(&read(&cluster, "tea")), ["one", "two", "three"], "nothing was published");
 
-    // A message that was published directly to the dead-letter topic has no source topic to return to.
+    // A message that was published directly to the dead-letter topic has no subscription to return to.
     cluster.run(&["pub", "dregs", "stray"]).ok();
-    cluster.run(&["dlq", "redrive", "dregs"]).fails(1, &["dregs 0@3", "--to"]);
+    cluster.run(&["dlq", "redrive", "dregs"]).fails(1, &["1 message not redriven", "--to"]);
     cluster.run(&["dlq", "redrive", "dregs", "--to", "nowhere"]).fails(1, &["TOPIC_NOT_FOUND", "nowhere", "--to"]);
-    assert_eq!(subscriptions(), 2, "what was redriven is still known");
     let done = cluster.run(&["dlq", "redrive", "dregs", "--to", "tea"]).ok().text();
     assert!(done.contains("1 dead letter of dregs redriven: 1 to tea"), "{done}");
     cluster.run(&["dlq", "redrive", "nowhere"]).fails(1, &["TOPIC_NOT_FOUND", "nowhere"]);
@@ -190,15 +185,19 @@ fn an_interrupted_redrive_resumes_where_it_stopped() {
     let row = || cluster.run(&["dlq", "ls", "-o", "json"]).ok().object();
     support::eventually("all are in their topic", || (row()["dead_letters"] == 3).then_some(()));
 
-    let arguments = ["dlq", "redrive", "dregs", "--rate", "1", "-o", "json"];
+    let arguments = ["dlq", "redrive", "dregs", "--to", "tea", "--rate", "1", "-o", "json"];
     let slow = cluster.user().command(&arguments).spawn().unwrap();
     support::eventually("the first is published again", || (read(&cluster, "tea").len() >= 4).then_some(()));
     kill(Pid::from_raw(slow.id() as i32), Signal::SIGINT).unwrap();
     let first = support::finish(slow, &arguments).ok().object()["redriven"].as_u64().unwrap();
     assert!(first >= 1, "it was waited for what was under way");
-    let rest = cluster.run(&["dlq", "redrive", "dregs", "-o", "json"]).ok().object();
+    let rest = cluster.line("dlq redrive dregs --to tea -o json").ok().object();
     assert_eq!(rest["redriven"], 3 - first);
-    assert_eq!(data(&read(&cluster, "tea")), ["one", "two", "three", "one", "two", "three"]);
+    let tea = read(&cluster, "tea");
+    assert_eq!(data(&tea), ["one", "two", "three", "one", "two", "three"]);
+    for (first, again) in tea[..3].iter().zip(&tea[3..]) {
+        assert_eq!((&first["ordering_key"], &first["attributes"]), (&again["ordering_key"], &again["attributes"]));
+    }
 }
 
 #[test]

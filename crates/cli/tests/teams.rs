@@ -110,17 +110,20 @@ fn teams_are_isolated_in_transaction_ids_source_attributes_keys_and_quotas() {
 
     // A redrive returns a message to the topic in its attribute `quorate.source_topic` only if the message's publisher
     // could have published there itself.
-    teams.by("a.lead", "pub a.dead own --attribute quorate.source_topic=a.own").ok();
-    teams.by("a.lead", "pub a.dead forged --attribute quorate.source_topic=b.orders").ok();
-    teams.by("admin", "dlq redrive a.dead").fails(1, &["has no original topic"]);
-    assert_eq!((teams.messages("a.own"), teams.messages("b.orders")), ("own\n".to_owned(), String::new()));
+    teams.by("admin", "subscription create b.billing --topic b.orders --dead-letter-topic a.dead").ok();
+    let origin = "-H quorate.source_topic=b.orders -H quorate.subscription=b.billing -H quorate.source_partition=0 \
+                  -H quorate.source_offset=0";
+    teams.by("admin", &format!("pub a.dead trusted {origin}")).ok();
+    teams.by("a.lead", &format!("pub a.dead forged {origin}")).ok();
+    teams.by("admin", "dlq redrive a.dead").fails(1, &["1 message not redriven"]);
+    assert_eq!(teams.messages("b.orders"), "trusted\n");
     let forged = teams.by("a.lead", "read a.dead --from earliest --exit -o json").ok().objects().remove(1);
     assert_eq!(forged["attributes"]["quorate.claimed_source_topic"], "b.orders");
     teams.by("a.lead", "route create a.forge --from a.own --to a.dead --set quorate.source_topic='b.orders'").ok();
     teams.by("a.lead", "pub a.own routed").ok();
     teams.wait_for("a.dead", "routed");
     let all = teams.by("a.lead", "read a.dead --from earliest --exit -o json").ok().objects();
-    assert!(all.iter().all(|message| message["attributes"]["quorate.source_topic"] != "b.orders"), "{all:?}");
+    assert!(all[1..].iter().all(|message| message["attributes"]["quorate.source_topic"] != "b.orders"), "{all:?}");
 
     teams.by("a.lead", &format!("access key create a.app --file {}", teams.file("a.app"))).ok();
     teams.by("b.lead", "access grant key:a.app reader --on b.orders").ok();

@@ -68,6 +68,8 @@ impl DeliveryOptions {
 const SOURCE_TOPIC: &str = "quorate.source_topic";
 /// The name to which the source topic attribute is renamed when the broker can't trust its value.
 pub(crate) const CLAIMED_SOURCE_TOPIC: &str = "quorate.claimed_source_topic";
+/// The attribute that addresses a redriven copy of a dead letter. Its value is `TOPIC/SUBSCRIPTION`.
+pub const REDRIVEN_TO: &str = "quorate.redriven_to";
 
 impl Record {
     /// The topic to which a redrive would publish this message.
@@ -81,6 +83,13 @@ impl Record {
         self.attributes.retain(|(name, _)| name != SOURCE_TOPIC && name != CLAIMED_SOURCE_TOPIC);
         self.attributes.push((CLAIMED_SOURCE_TOPIC.to_owned(), topic));
         self.attributes.sort();
+    }
+
+    /// Removes [`REDRIVEN_TO`], which only a redrive may set: it hides a message from all other subscriptions. Returns
+    /// whether the record had it.
+    pub fn remove_address(&mut self) -> bool {
+        let position = self.attributes.iter().position(|(name, _)| name == REDRIVEN_TO);
+        position.map(|position| self.attributes.remove(position)).is_some()
     }
 
     /// An estimate of the memory that the decoded record takes besides its data.

@@ -1,5 +1,6 @@
-//! Records who published a message, and keeps clients from forging the provenance of dead letters. A redrive publishes
-//! a message to the topic in its attribute `quorate.source_topic`, with the permissions of the caller that runs it.
+//! Records who published a message, and keeps clients from forging the attributes of dead letters and their copies. A
+//! redrive may copy a message to the topic in its attribute `quorate.source_topic`, with the permissions of the caller
+//! that runs it.
 
 use std::sync::Arc;
 
@@ -21,12 +22,11 @@ impl Session {
     }
 
     /// Sets the caller as the publisher. Renames the attribute `quorate.source_topic` to `quorate.claimed_source_topic`
-    /// if the caller may not publish to that topic itself.
+    /// if the caller may not publish to that topic itself. Removes `quorate.redriven_to`, which a handler passes on if
+    /// it publishes a redriven message again.
     pub(crate) fn check_provenance(&self, record: &mut Record) {
         record.publisher = self.publisher();
-        if self.is_forged(record) {
-            record.distrust_source_topic();
-        }
+        self.correct_provenance(record);
     }
 
     /// Applies [`Session::check_provenance`] to a valid batch, which is rebuilt only if a record changes.
@@ -35,14 +35,15 @@ impl Session {
         batch: Checked<RecordBatch>,
         to: PartitionId,
     ) -> Result<Checked<RecordBatch>, ApiError> {
-        if self.cluster.map.current().access.mode != AccessMode::Closed {
-            return Ok(batch);
-        }
-        Ok(batch.distrusting_source_topics(to, self.publisher().as_ref(), |record| self.is_forged(record))?)
+        Ok(batch.with_provenance(to, self.publisher().as_ref(), |record| self.correct_provenance(record))?)
     }
 
-    fn is_forged(&self, record: &Record) -> bool {
-        let may_publish = |topic| self.caller.may(&self.cluster.map.current(), Permission::TopicsPublish, topic);
-        record.source_topic().is_some_and(|topic| !may_publish(topic))
+    /// Returns whether the record has changed.
+    fn correct_provenance(&self, record: &mut Record) -> bool {
+        let is_forged = record.source_topic().is_some_and(|topic| !self.may(Permission::TopicsPublish, topic));
+        if is_forged {
+            record.distrust_source_topic();
+        }
+        record.remove_address() || is_forged
     }
 }

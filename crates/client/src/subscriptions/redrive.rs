@@ -22,6 +22,7 @@ pub struct Redrive {
     client: Client,
     request: pb::RedriveDeadLettersRequest,
     totals: Redriven,
+    unavailable_reason: String,
 }
 
 /// The totals of a redrive so far.
@@ -30,7 +31,7 @@ pub struct Redrive {
 pub struct Redriven {
     /// Messages that will be delivered again.
     pub redriven: u64,
-    /// Dead letters whose message was removed by retention, was deleted, has expired, or was skipped by a seek.
+    /// Dead letters whose message is gone, and of which the topic takes no copy. See [`Redrive::unavailable_reason`].
     pub unavailable: u64,
     /// Whether the last step stopped because subscribers have yet to process the redriven messages.
     pub is_backlog_full: bool,
@@ -39,8 +40,8 @@ pub struct Redriven {
 }
 
 impl Subscriptions {
-    /// Prepares to deliver a subscription's dead-lettered messages to it again. Nothing is published, so no other
-    /// subscription gets them. Each message keeps its id, and its attempts start at 1.
+    /// Prepares to deliver a subscription's dead-lettered messages to it again. No other subscription gets them, and
+    /// their attempts start at 1. A message keeps its id, unless it is gone and a copy of its dead letter replaces it.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::ClientError> {
@@ -51,7 +52,7 @@ impl Subscriptions {
     /// ```
     pub fn redrive(&self, name: impl Into<String>) -> Redrive {
         let request = pb::RedriveDeadLettersRequest { name: name.into(), ..Default::default() };
-        Redrive { client: self.client.clone(), request, totals: Redriven::default() }
+        Redrive { client: self.client.clone(), request, totals: Redriven::default(), unavailable_reason: String::new() }
     }
 }
 
@@ -102,6 +103,14 @@ impl Redrive {
             is_finished: response.next_page_token.is_empty(),
         };
         self.request.page_token = response.next_page_token;
+        if self.unavailable_reason.is_empty() {
+            self.unavailable_reason = response.unavailable_reason;
+        }
         Ok(self.totals)
+    }
+
+    /// Why the first unavailable dead letter wasn't redriven; empty if there was none so far.
+    pub fn unavailable_reason(&self) -> &str {
+        &self.unavailable_reason
     }
 }

@@ -125,14 +125,19 @@ fn marked(number: u64, unavailable_partitions: usize) -> String {
 /// Purges a dead-letter topic. Refuses other topics, because the source topic is easily named by mistake.
 async fn purge(client: &Client, topic: &str, confirmation: &Confirmation, output: Output) -> Result<(), Failure> {
     let listed = client.subscriptions().list().await?;
-    let is_it = |it: &Subscription| it.dead_letter_policy.as_ref().is_some_and(|policy| policy.topic == topic);
-    if !listed.iter().any(is_it) {
+    // The subscription that holds the dead letters outlives the policies.
+    let holder = redrive::subscription(topic);
+    if !listed.iter().any(|subscription| sends_to(subscription, topic) || subscription.name == holder) {
         let failure = Failure::new(format!("topic {topic} is not the dead-letter topic of any subscription"));
         return Err(failure
             .advise("`quorate dlq ls` lists the dead-letter topics, and `quorate message purge` empties any topic"));
     }
     confirmation.ask(client, &[Removal::Topic(topic)]).await?;
     purge_all(client, topic, output).await
+}
+
+fn sends_to(subscription: &Subscription, topic: &str) -> bool {
+    subscription.dead_letter_policy.as_ref().is_some_and(|policy| policy.topic == topic)
 }
 
 /// Fetches a subscription's statistics; `None` if it was deleted since it was listed.

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::schedules::Schedule;
 use super::{ClusterMap, SubscriptionInfo, TopicUse};
+use crate::access::is_redrive;
 use crate::ids::TopicId;
 use crate::inventory::State;
 use crate::names::ScheduleName;
@@ -103,9 +104,13 @@ impl ClusterMap {
     /// stay out of the list.
     fn owned_resources_in(&self, state: State, topic: Option<TopicId>) -> Vec<OwnedResource> {
         match state {
+            // The subscription that holds a topic's dead letters is the broker's own, and needs no owner.
             State::Subscriptions => match topic {
-                Some(topic) => self.subscriptions_of(topic).iter().map(|it| self.owned_subscription(it)).collect(),
-                None => self.subscriptions.values().map(|it| self.owned_subscription(it)).collect(),
+                Some(topic) => self.consumers_of(topic).map(|it| self.owned_subscription(it)).collect(),
+                None => {
+                    let consumers = self.subscriptions.values().filter(|it| !is_redrive(it.name.as_str()));
+                    consumers.map(|it| self.owned_subscription(it)).collect()
+                }
             },
             State::Schedules => {
                 let selected =

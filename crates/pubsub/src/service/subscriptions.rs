@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_broker::{ApiError, Deadline};
-use quorate_model::access::Permission;
+use quorate_model::access::{Permission, is_redrive};
 use quorate_model::meta::catalog::{CatalogCommand, Kind, ResourceChange};
 use quorate_model::{
     ClusterMap, NewSubscription, Reason, SubscriptionChange, SubscriptionInfo, SubscriptionName, TopicId,
@@ -184,7 +184,8 @@ impl PubSub {
         let project = fields::project(&request.project)?;
         let map = self.session.newest_metadata(deadline).await?;
         let documented = map.catalog.all(Kind::Subscription).map(|(name, _)| name);
-        let all = map.subscriptions.keys().map(SubscriptionName::as_str).chain(documented);
+        let all =
+            map.subscriptions.keys().map(SubscriptionName::as_str).filter(|name| !is_redrive(name)).chain(documented);
         let names = BTreeSet::from_iter(all.filter(|name| project.contains(name))).into_iter();
         let (names, next_page_token) =
             fields::page(&self.session, Permission::SubscriptionsGet, names, request.page_size, &request.page_token)?;
@@ -202,7 +203,7 @@ impl PubSub {
     ) -> Result<g::ListTopicSubscriptionsResponse> {
         let topic = fields::name(Kind::Topic, "topic", &request.topic)?;
         let map = self.session.newest_metadata(deadline).await?;
-        let names = map.subscriptions_of(topics::find(&map, &topic.local)?.id).iter().map(|info| info.name.as_str());
+        let names = map.consumers_of(topics::find(&map, &topic.local)?.id).map(|info| info.name.as_str());
         let (names, next_page_token) =
             fields::page(&self.session, Permission::SubscriptionsGet, names, request.page_size, &request.page_token)?;
         let subscriptions = names.into_iter().map(|name| topic.project.full(Kind::Subscription, name)).collect();

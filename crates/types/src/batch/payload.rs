@@ -13,7 +13,7 @@ use crate::batch::error::RecordField;
 use crate::batch::{BatchError, BatchFlags, BatchHeader};
 use crate::limits::{MESSAGE_BYTES_CAP, TIME_MS_MAX};
 use crate::record::{
-    DeliveryOptions, Record, RecordError, check_attribute, check_attribute_count, check_data, check_key,
+    DeliveryOptions, REDRIVEN_TO, Record, RecordError, check_attribute, check_attribute_count, check_data, check_key,
     is_source_topic,
 };
 use crate::varint;
@@ -118,14 +118,12 @@ pub(super) fn read_timestamps(header: &BatchHeader, payload: &[u8]) -> Result<Ve
     Ok(timestamps)
 }
 
-/// Runs the checks of [`read_records`] without keeping the records. Returns whether any record names a source topic or
-/// a blob.
+/// Runs the checks of [`read_records`] without keeping the records. Returns whether any record names a source topic, an
+/// addressee or a blob.
 pub(super) fn check_records(header: &BatchHeader, payload: &[u8], message_bytes_max: u64) -> Result<bool, BatchError> {
     let mut has_source = false;
-    let look = |parts: Parts<'_>| {
-        has_source |=
-            parts.attributes.iter().any(|(name, _)| is_source_topic(name) || *name == crate::blob::ID_ATTRIBUTE)
-    };
+    let is_checked = |name: &str| is_source_topic(name) || name == REDRIVEN_TO || name == crate::blob::ID_ATTRIBUTE;
+    let look = |parts: Parts<'_>| has_source |= parts.attributes.iter().any(|(name, _)| is_checked(name));
     walk(header, payload, message_bytes_max, look)?;
     Ok(has_source)
 }

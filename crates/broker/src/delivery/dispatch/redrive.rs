@@ -1,22 +1,31 @@
 //! Redrives dead letters at the leader of their source partition: finds their original messages, and proposes to
-//! deliver those again.
+//! deliver those again. Also creates the subscription that holds a topic's dead letters until then.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use quorate_consensus::RaftGroup;
-use quorate_filter::Filter;
+use quorate_model::meta::caller_limits::SharedLimit;
+use quorate_model::names::REDRIVE_PREFIX;
 use quorate_model::partition::subscription::deliver::{Candidate, DispatchLimits};
 use quorate_model::partition::subscription::{Lane, LanePosition, Position, Redrive, RedriveMessage};
-use quorate_model::{Offset, PartitionCommand, Record, Reply, SubscriptionInfo};
+use quorate_model::{
+    ClusterMap, MetaCommand, MetaRejected, MetaReply, NewSubscription, Offset, PartitionCommand, Reason, Record, Reply,
+    RetryPolicy, SubscriptionInfo, SubscriptionName, SubscriptionRejected, TopicState,
+};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Dispatch;
 use super::records::Records;
-use crate::log::read::filtering::PacedFilter as _;
+use crate::log::read::filtering::{PacedFilter as _, Selector, Verdict};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::partition::Partition;
+use crate::routing::cluster::Cluster;
 use crate::routing::router::Routing;
+
+/// Short, so that `quorate dlq redrive --to` can soon continue the work of a run that was killed.
+const HOLDER_ACK_DEADLINE_MS: u64 = 10_000;
 
 /// The facts about a dead letter that the source partition needs to find the original message.
 #[derive(Clone, Copy, Debug)]
@@ -47,6 +56,83 @@ impl Letter {
     }
 }
 
+/// A route makes a dead letter of a message for which its condition fails. While it still fails, a redrive is useless.
+/// Other subscriptions get a redriven message without their filter.
+pub(crate) struct RouteCondition(Option<Selector>);
+
+impl RouteCondition {
+    pub(crate) fn of(subscription: &SubscriptionInfo, map: &ClusterMap) -> Result<Self, ApiError> {
+        Ok(Self(map.routes.contains_key(&subscription.id).then(|| Selector::of(subscription, map)).transpose()?))
+    }
+
+    pub(crate) async fn fails(&self, partition: &Partition, offset: Offset, record: &Record) -> bool {
+        let Some(selector) = &self.0 else { return false };
+        matches!(selector.verdict(partition, offset, record).await, Verdict::Failed(_))
+    }
+}
+
+/// The subscription `quorate.redrive.TOPIC`, which owes each dead letter of a topic until the letter is redriven.
+pub(crate) fn holder_of<'a>(map: &'a ClusterMap, topic: &TopicState) -> Option<&'a Arc<SubscriptionInfo>> {
+    map.subscription(&holder_name(topic)).filter(|subscription| subscription.topic == topic.id)
+}
+
+fn holder_name(topic: &TopicState) -> String {
+    format!("{REDRIVE_PREFIX}{}", topic.name)
+}
+
+impl Cluster {
+    /// Returns the holder of a topic's dead letters, and creates it if needed. The broker creates it, so that needs no
+    /// permission and no quota.
+    pub(crate) async fn hold_dead_letters(
+        &self,
+        topic: &TopicState,
+        deadline: Deadline,
+    ) -> Result<Arc<SubscriptionInfo>, ApiError> {
+        let map = self.map.current();
+        if let Some(holder) = holder_of(&map, topic) {
+            return Ok(Arc::clone(holder));
+        }
+
+        // Callers try again and again, so a refusal that will last is found here, without a command in the log.
+        let name = SubscriptionName::parse(&holder_name(topic))?;
+        let is_taken = || {
+            let text = format!("dead letters need the subscription {name}, but one of another topic has that name");
+            ApiError::new(Reason::SubscriptionExists, text).with("subscription", &name)
+        };
+        if map.subscription(name.as_str()).is_some() {
+            return Err(is_taken());
+        }
+        let limit = SharedLimit::Subscriptions.total(map.level);
+        if map.subscriptions.len() as u64 >= limit {
+            return Err(MetaRejected::from(SubscriptionRejected::TooMany { limit }).into());
+        }
+
+        let new = NewSubscription {
+            time_ms: self.env.wall_clock_ms(),
+            request_id: String::new(),
+            name: name.clone(),
+            topic: topic.id,
+            // Offset 0 in every partition, so that a partition without a leader can't prevent the creation.
+            start: Vec::new(),
+            ack_deadline_ms: HOLDER_ACK_DEADLINE_MS,
+            retry: RetryPolicy::Immediate,
+            dead_letter: None,
+            ordered: true,
+            filter: String::new(),
+            labels: BTreeMap::new(),
+        };
+        let holder = match self.change(&MetaCommand::CreateSubscription(new), deadline).await {
+            Ok(MetaReply::SubscriptionCreated { subscription, .. }) => subscription,
+            Ok(_) => return Err(ApiError::unexpected_reply()),
+            Err(error) if error.reason() == Reason::SubscriptionExists => self.subscription(name.as_str()).await?,
+            Err(error) => return Err(error),
+        };
+        // Otherwise the next dead letter would propose the creation again.
+        self.map.reaching(holder.etag, deadline).await;
+        if holder.topic == topic.id { Ok(holder) } else { Err(is_taken()) }
+    }
+}
+
 impl Dispatch {
     /// Redrives messages of a partition that this node leads. Repeating it is safe.
     pub(crate) async fn redrive(
@@ -71,21 +157,23 @@ impl Dispatch {
         let mut records = Records::new(group.clone(), partition.id, label.clone(), &self.decoded, false);
         let mut outcome = Redriven::default();
         let mut messages = Vec::new();
-        // A route makes a dead letter if its condition fails for a message. If the condition still fails, a redrive is
-        // useless.
-        let is_route = self.cluster.map.current().routes.contains_key(&id);
-        let condition = Filter::optional(if is_route { &subscription.filter } else { "" })?;
+        let condition = RouteCondition::of(subscription, &self.cluster.map.current())?;
+        let known = group.look(|machine| machine.subscriptions().redrives().letters(id));
+        let known = known.ok_or_else(|| ApiError::no_leader(&label))?;
 
         for letter in letters {
+            // An earlier call has reopened the original, and failed before it marked the letter. The original may be
+            // gone by now, and a copy would deliver it twice.
+            if known.contains(&letter.id) {
+                outcome.redriven.insert(letter.id);
+                continue;
+            }
             if !kept.contains(&letter.offset) || skipped.skips(letter.offset) || group.is_deleted(letter.offset) {
                 outcome.unavailable.insert(letter.id);
                 continue;
             }
             let record = records.record(letter.offset).await?;
-            let fails_again = match &condition {
-                Some(condition) => condition.evaluate(partition, letter.offset, &record).await.is_err(),
-                None => false,
-            };
+            let fails_again = condition.fails(partition, letter.offset, &record).await;
             let has_expired = (1..=self.cluster.env.wall_clock_ms()).contains(&record.options.expire_at_ms);
             let message = match fails_again || has_expired || Letter::content_of(&record) != letter.content {
                 true => None,

@@ -3,6 +3,7 @@
 use quorate_model::access::Permission;
 use quorate_model::limits::{ATTRIBUTES_MAX, MISSED_OCCURRENCES_MAX, PRIORITY_MAX, SCHEDULE_MESSAGE_BYTES_MAX};
 use quorate_model::meta::schedules::{Definition, Missed, Schedule, Template, Timing};
+use quorate_model::record::REDRIVEN_TO;
 use quorate_model::{ClusterMap, Reason, Record, ScheduleName};
 use quorate_proto::v1::{self, MissedPolicy};
 
@@ -89,10 +90,10 @@ fn template(message: v1::Message) -> Result<Template, ApiError> {
         return Err(invalid(&format!("message.{field}"), &value, "none in a schedule"));
     }
 
-    // Besides the schedule's own attributes, two kinds are refused. A blob reference would outlive its blob. A source
-    // topic would make a redrive publish the message to that topic.
+    // Besides the attributes that the broker sets, two kinds are refused. A blob reference would outlive its blob. A
+    // source topic would make a redrive publish the message to that topic.
     let is_reserved = |name: &&String| {
-        [NAME_ATTRIBUTE, PLANNED_ATTRIBUTE, MANUAL_ATTRIBUTE].contains(&name.as_str())
+        [NAME_ATTRIBUTE, PLANNED_ATTRIBUTE, MANUAL_ATTRIBUTE, REDRIVEN_TO].contains(&name.as_str())
             || name.starts_with("quorate.blob.")
             || Record::new(0, "", [((*name).clone(), String::new())], "").source_topic().is_some()
     };

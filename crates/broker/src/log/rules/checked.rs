@@ -69,29 +69,25 @@ impl Checked<RecordBatch> {
         self.0.published_by(publisher).map(Checked)
     }
 
-    /// In each record for which `is_forged` is true, renames the attribute that names its source topic, so that readers
-    /// see it as an unverified claim. The batch is rebuilt only if it has such a record, and then names `publisher` as
-    /// the publisher of all records.
-    pub(crate) fn distrusting_source_topics(
+    /// Lets `correct` change the attributes that only the broker may set. The batch is rebuilt only if `correct` returns
+    /// true for a record, and then names `publisher` as the publisher of all records.
+    pub(crate) fn with_provenance(
         self,
         to: PartitionId,
         publisher: Option<&Arc<str>>,
-        is_forged: impl Fn(&Record) -> bool,
+        correct: impl Fn(&mut Record) -> bool,
     ) -> Result<Self, BatchError> {
-        let records = self.0.records()?;
-        if !records.iter().any(&is_forged) {
+        let mut records = self.0.records()?;
+        let mut is_changed = false;
+        for record in &mut records {
+            is_changed |= correct(record);
+            record.publisher = publisher.cloned();
+        }
+        if !is_changed {
             return Ok(self);
         }
 
         // Uncompressed, because a retry must get the same checksum at every node.
-        let mut rebuilt = RecordBatchBuilder::new(to, Codec::None, self.0.header().producer);
-        for mut record in records {
-            record.publisher = publisher.cloned();
-            if is_forged(&record) {
-                record.distrust_source_topic();
-            }
-            rebuilt.push(record)?;
-        }
-        rebuilt.build().map(Checked)
+        RecordBatchBuilder::new(to, Codec::None, self.0.header().producer).build_with(&records).map(Checked)
     }
 }

@@ -1,7 +1,9 @@
-//! `quorate dlq redrive`: republishes dead letters. A subscription of the dead-letter topic stores the progress, so the
-//! command can be stopped and resumed.
+//! `quorate dlq redrive`: has the broker redrive the dead letters of a topic, or publishes them to another topic. A
+//! subscription of the dead-letter topic stores the progress, so the command can be stopped and resumed.
 
-use super::letters::{original, provenance};
+use super::letters::original;
+use super::{counts, sends_to};
+use crate::commands::subscription::redrive::Redrives;
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::stop;
@@ -13,6 +15,7 @@ use quorate_client::{
     Client, Delivery, PublishError, Publisher, Reason, Receipt, RetryPolicy, Settled, Start, Subscriber, Subscription,
     SubscriptionNumbers, SubscriptionSpec, Topic,
 };
+use quorate_model::names::REDRIVE_PREFIX;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,15 +36,15 @@ const CATCH_UP: Duration = Duration::from_millis(100);
 /// Timeout for outstanding acknowledgements at the end.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Publish dead letters again, to the topics that they came from
+/// Deliver dead letters again, each to the subscription that failed
 ///
-/// Every subscription of those topics receives the copies. `quorate subscription redrive` delivers them only to the
-/// subscription that failed.
+/// This runs `quorate subscription redrive` for each subscription and route that sends its dead letters to the topic.
 ///
-/// Each dead letter that is in the topic when the command starts is published at least once, the oldest of a partition
-/// first, without the attributes that the broker added. The subscription `quorate.redrive.TOPIC` remembers which ones
-/// are done: the command can be stopped at any time, and continues where it stopped when it is run again. The dead
-/// letters stay in their topic until its retention deletes them.
+/// With `--to`, the dead letters are published instead, as ordinary messages for every subscription of that topic. Each
+/// is published at least once, the oldest of a partition first, without the attributes that the broker added.
+///
+/// The subscription `quorate.redrive.TOPIC` remembers which ones are done: the command can be stopped at any time, and
+/// continues where it stopped when it is run again.
 #[derive(Debug, Args)]
 pub(crate) struct Redrive {
     /// Dead-letter topic to redrive
@@ -52,7 +55,7 @@ pub(crate) struct Redrive {
     /// Maximum number of dead letters; exit after that many
     #[arg(short, long, value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Publish to this topic instead of the original ones
+    /// Publish the dead letters to this topic, for all its subscriptions
     #[arg(long, value_name = "TOPIC")]
     to: Option<String>,
 }
@@ -68,25 +71,64 @@ struct Summary<'a> {
 
 /// Returns the name of the subscription that stores the progress.
 pub(super) fn subscription(topic: &str) -> String {
-    format!("quorate.redrive.{topic}")
+    format!("{REDRIVE_PREFIX}{topic}")
 }
 
 impl Redrive {
     pub(super) async fn run(&self, client: &Client, time_limit: Duration, output: Output) -> Result<(), Failure> {
         let source = client.topics().get(&self.topic).await?;
-        // Check for leaders before creating the subscription that stores the progress. Without them, the command
-        // couldn't tell at its end whether that subscription is unused and may be deleted again.
+        // Without leaders, the command couldn't tell at its end which dead letters are left.
         check_leaders(&source, source.partition_status.iter().any(|status| status.unavailable))?;
+        let Some(to) = &self.to else { return self.redrive_to_senders(client, output).await };
+
         let is_new = self.create_subscription(client).await?;
-        let ended = self.redrive(client, &source, time_limit, output).await;
+        let ended = self.publish_all(client, &source, to, time_limit, output).await;
         let forgotten = if is_new { delete_if_unused(client, &self.topic).await } else { Ok(()) };
         ended.and(forgotten)
     }
 
-    async fn redrive(
+    /// Has the broker redrive the dead letters of each subscription whose policy names the topic.
+    async fn redrive_to_senders(&self, client: &Client, output: Output) -> Result<(), Failure> {
+        let waiting = counts(client, &self.topic).await?.not_redriven;
+        let subscriptions = client.subscriptions();
+        let mut redrives = Redrives::new(self.count, Some(self.rate))?;
+        let mut by_topic = BTreeMap::new();
+        for sender in subscriptions.list().await?.iter().filter(|sender| sends_to(sender, &self.topic)) {
+            let redriven = redrives.run(subscriptions.redrive(&sender.name)).await?;
+            if redriven > 0 {
+                *by_topic.entry(sender.topic.clone()).or_default() += redriven;
+            }
+        }
+        self.print(&by_topic, output)?;
+        redrives.check_available()?;
+
+        // Both counts are needed: a concurrent run may have redriven letters, and newer letters may have arrived.
+        let left = waiting.saturating_sub(redrives.redriven).min(counts(client, &self.topic).await?.not_redriven);
+        if left == 0 || redrives.is_cut_short() {
+            return Ok(());
+        }
+        let left = counted(left, "message");
+        Err(Failure::new(format!(
+            "{left} not redriven: not from a subscription that sends dead letters to {}",
+            self.topic
+        ))
+        .advise("choose a topic with --to"))
+    }
+
+    fn print(&self, by_topic: &BTreeMap<String, u64>, output: Output) -> Result<(), Failure> {
+        let redriven = by_topic.values().sum();
+        output.result(&Summary { topic: &self.topic, redriven, by_topic }, || {
+            let to: Vec<String> = by_topic.iter().map(|(topic, count)| format!("{count} to {topic}")).collect();
+            let to = if to.is_empty() { String::new() } else { format!(": {}", to.join(", ")) };
+            format!("{} of {} redriven{to}", counted(redriven, "dead letter"), self.topic)
+        })
+    }
+
+    async fn publish_all(
         &self,
         client: &Client,
         source: &Topic,
+        to: &str,
         time_limit: Duration,
         output: Output,
     ) -> Result<(), Failure> {
@@ -98,13 +140,14 @@ impl Redrive {
         }
 
         let work = InitialBacklog::of(source, &progress)?;
+        let destination = client.topics().get(to).await;
         let mut run = Run {
             redrive: self,
             client,
-            time_limit,
             limiter: RateLimiter::new(self.rate),
-            publishers: BTreeMap::new(),
-            done: BTreeMap::new(),
+            destination: destination.map_err(|error| Failure::from(error).advise("choose another topic with --to"))?,
+            publisher: client.publisher(to).delivery_timeout(time_limit).build().await?,
+            published: 0,
             newer: Vec::new(),
         };
 
@@ -116,17 +159,10 @@ impl Redrive {
             let ended = run.redrive_backlog(&mut subscriber, &work, left).await;
             run.newer.drain(..).for_each(Delivery::release);
             subscriber.close(CLOSE_TIMEOUT).await;
-            ended
-                .map_err(|failure| failure.during(format!("after {}", counted(run.redriven(), "redriven message"))))?;
+            ended.map_err(|failure| failure.during(format!("after {}", counted(run.published, "redriven message"))))?;
         }
 
-        let redriven = run.redriven();
-        let summary = Summary { topic: &self.topic, redriven, by_topic: &run.done };
-        output.result(&summary, || {
-            let to: Vec<String> = run.done.iter().map(|(topic, count)| format!("{count} to {topic}")).collect();
-            let to = if to.is_empty() { String::new() } else { format!(": {}", to.join(", ")) };
-            format!("{} of {} redriven{to}", counted(redriven, "dead letter"), self.topic)
-        })
+        self.print(&BTreeMap::from_iter((run.published > 0).then(|| (to.to_owned(), run.published))), output)
     }
 
     /// Creates the subscription that stores the progress. Returns false if it exists already.
@@ -197,22 +233,16 @@ impl InitialBacklog {
 struct Run<'a> {
     redrive: &'a Redrive,
     client: &'a Client,
-    /// Timeout of each publish.
-    time_limit: Duration,
     limiter: RateLimiter,
-    publishers: BTreeMap<String, (Publisher, Topic)>,
-    /// Redriven messages by destination topic.
-    done: BTreeMap<String, u64>,
+    publisher: Publisher,
+    destination: Topic,
+    published: u64,
     /// Dead letters that arrived after the start, left for the next run. They may be redriven messages that failed
     /// again.
     newer: Vec<Delivery>,
 }
 
 impl Run<'_> {
-    fn redriven(&self) -> u64 {
-        self.done.values().sum()
-    }
-
     /// Redrives until the initial backlog or `count` messages are done, or until an error or a signal to stop. It
     /// always waits for the publishes in flight, which the next run would otherwise repeat.
     async fn redrive_backlog(
@@ -242,7 +272,7 @@ impl Run<'_> {
                 biased;
                 () = &mut stopped, if ended.is_none() => ended = Some(Ok(())),
                 Some(published) = in_flight.next() => match published {
-                    Ok(topic) => *self.done.entry(topic).or_default() += 1,
+                    Ok(()) => self.published += 1,
                     Err(failure) if !matches!(ended, Some(Err(_))) => ended = Some(Err(failure)),
                     Err(_) => {}
                 },
@@ -287,51 +317,34 @@ impl Run<'_> {
     async fn publish(
         &mut self,
         delivery: Delivery,
-    ) -> Result<impl Future<Output = Result<String, Failure>> + use<>, Failure> {
-        let place = format!("{} {}@{}", self.redrive.topic, delivery.message.partition, delivery.message.offset);
-        let topic = self.redrive.to.as_deref().or_else(|| provenance(&delivery.message.attributes, "source_topic"));
-        let Some(topic) = topic.map(str::to_owned) else {
-            delivery.release();
-            return Err(Failure::new(format!("{place} has no original topic: it isn't a dead letter"))
-                .advise("choose a topic with --to"));
-        };
-        self.limiter.take(Instant::now());
-        match self.send(&topic, &delivery).await {
-            Ok(receipt) => Ok(finish(receipt, delivery, topic, place)),
-            Err(failure) => {
-                delivery.release();
-                Err(failure.during(format!("{place}, to topic {topic}")).advise("choose another topic with --to"))
-            }
-        }
-    }
-
-    async fn send(&mut self, topic: &str, delivery: &Delivery) -> Result<Receipt, Failure> {
-        if !self.publishers.contains_key(topic) {
-            let publisher = self.client.publisher(topic).delivery_timeout(self.time_limit).build().await?;
-            self.publishers.insert(topic.to_owned(), (publisher, self.client.topics().get(topic).await?));
-        }
-        let (publisher, destination) = self.publishers.get(topic).ok_or_else(|| Failure::new("no publisher"))?;
-        let mut message = original(&delivery.message).to_message();
-        if let Some(partition) = super::placement::partition(&delivery.message, destination) {
+    ) -> Result<impl Future<Output = Result<(), Failure>> + use<>, Failure> {
+        let letter = &delivery.message;
+        let to = &self.destination.name;
+        let place = format!("{} {}@{}, to topic {to}", self.redrive.topic, letter.partition, letter.offset);
+        let mut message = original(letter).to_message();
+        if let Some(partition) = super::placement::partition(letter, &self.destination) {
             message = message.partition(partition);
         }
-        publisher.send(message).await.map_err(|error| not_published(&error))
+        self.limiter.take(Instant::now());
+        match self.publisher.send(message).await {
+            Ok(receipt) => Ok(finish(receipt, delivery, place)),
+            Err(error) => {
+                delivery.release();
+                Err(not_published(&error).during(place).advise("choose another topic with --to"))
+            }
+        }
     }
 }
 
 /// Acknowledges a dead letter only after its publish is confirmed.
-async fn finish(receipt: Receipt, delivery: Delivery, topic: String, place: String) -> Result<String, Failure> {
-    match receipt.await {
-        Ok(_) => {
-            // If the outcome is `LeaseLost`, the dead letter may be redriven again, which "at least once" allows.
-            let _: Settled = delivery.ack().await?;
-            Ok(topic)
-        }
-        Err(error) => {
-            delivery.release();
-            Err(not_published(&error).during(format!("{place}, to topic {topic}")))
-        }
+async fn finish(receipt: Receipt, delivery: Delivery, place: String) -> Result<(), Failure> {
+    if let Err(error) = receipt.await {
+        delivery.release();
+        return Err(not_published(&error).during(place));
     }
+    // If the outcome is `LeaseLost`, the dead letter may be redriven again, which "at least once" allows.
+    let _: Settled = delivery.ack().await?;
+    Ok(())
 }
 
 fn not_published(error: &PublishError) -> Failure {

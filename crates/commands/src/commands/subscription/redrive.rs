@@ -5,21 +5,23 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use quorate_client::Subscriptions;
+use futures::future::BoxFuture;
+use quorate_client::{Redriven, Subscriptions};
 use quorate_model::limits::REDRIVE_MESSAGES_MAX;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::stop;
 use crate::terminal::notice;
 use crate::values::counted;
 
 /// Deliver a subscription's dead letters again, to that subscription only
 ///
-/// Nothing is published: the original messages are delivered, with their ids and with fresh attempts. The dead letters
-/// stay in their topic, and are marked as redriven, so the command can be stopped and run again. If retention has
-/// removed a message, only `quorate dlq redrive` can bring it back, as a copy for all subscriptions.
+/// The original messages are delivered, with their ids and with fresh attempts. If an original is gone, a copy of its
+/// dead letter is appended to the topic, and other subscriptions skip that copy. The dead letters are marked as
+/// redriven, so the command can be stopped and run again.
 #[derive(Debug, Args)]
 pub(crate) struct Redrive {
     /// Name of the subscription or route
@@ -44,52 +46,103 @@ pub(crate) struct Redrive {
 struct Summary<'a> {
     subscription: &'a str,
     redriven: u64,
-    /// The number of dead letters that weren't redriven, mostly because the original message is no longer in its topic.
+    /// The number of dead letters whose original is gone, and of which the topic takes no copy.
     unavailable: u64,
+}
+
+/// The totals and limits of one command's redrives, which may concern several subscriptions.
+pub(crate) struct Redrives {
+    pub(crate) redriven: u64,
+    pub(crate) unavailable: u64,
+    /// Why the first unavailable dead letter wasn't redriven.
+    reason: String,
+    count: u64,
+    rate: Option<u32>,
+    next_at: Instant,
+    /// `None` once the user has asked to stop.
+    stop: Option<BoxFuture<'static, ()>>,
 }
 
 impl Redrive {
     pub(super) async fn run(&self, subscriptions: &Subscriptions, output: Output) -> Result<(), Failure> {
         let redrive = subscriptions.redrive(&self.name).filter(self.filter.as_deref().unwrap_or_default());
-        let mut redrive = redrive.message_id(self.id.as_deref().unwrap_or_default());
-        let mut summary = Summary { subscription: &self.name, redriven: 0, unavailable: 0 };
-        let count = self.count.unwrap_or(u64::MAX);
-        let mut next_at = Instant::now();
-        let mut has_waited = false;
+        let mut redrives = Redrives::new(self.count, self.rate)?;
+        redrives.run(redrive.message_id(self.id.as_deref().unwrap_or_default())).await?;
 
-        while summary.redriven < count {
-            sleep_until(next_at).await;
-            let most = (count - summary.redriven).min(REDRIVE_MESSAGES_MAX as u64);
+        let Redrives { redriven, unavailable, .. } = redrives;
+        let summary = Summary { subscription: &self.name, redriven, unavailable };
+        output.result(&summary, || format!("{} redriven to {}", counted(redriven, "dead letter"), self.name))?;
+        redrives.check_available()
+    }
+}
+
+impl Redrives {
+    pub(crate) fn new(count: Option<u64>, rate: Option<u32>) -> Result<Self, Failure> {
+        Ok(Self {
+            redriven: 0,
+            unavailable: 0,
+            reason: String::new(),
+            count: count.unwrap_or(u64::MAX),
+            rate,
+            next_at: Instant::now(),
+            stop: Some(Box::pin(stop::requested()?)),
+        })
+    }
+
+    /// Whether the command has reached its count, or was asked to stop.
+    pub(crate) fn is_cut_short(&self) -> bool {
+        self.redriven >= self.count || self.stop.is_none()
+    }
+
+    /// Redrives the dead letters of one subscription, and returns their number.
+    pub(crate) async fn run(&mut self, mut redrive: quorate_client::Redrive) -> Result<u64, Failure> {
+        let mut before = Redriven::default();
+        let mut has_waited = false;
+        while !before.is_finished && self.await_turn().await {
+            let most = (self.count - self.redriven).min(REDRIVE_MESSAGES_MAX as u64);
             let most = u32::try_from(most).unwrap_or(u32::MAX).min(self.rate.unwrap_or(u32::MAX));
             let begun = Instant::now();
-            let totals = redrive.step(most).await.map_err(|error| match summary.redriven {
+            let totals = redrive.step(most).await.map_err(|error| match self.redriven {
                 0 => Failure::from(error),
                 done => Failure::from(error).during(format!("after {}", counted(done, "redriven message"))),
             })?;
 
             // With `--rate`, the next request waits for as long as the messages of this one take at that rate.
-            let step = Duration::from_secs(totals.redriven - summary.redriven);
-            next_at = begun + self.rate.map_or(Duration::ZERO, |rate| step / rate);
-            summary.redriven = totals.redriven;
-            summary.unavailable = totals.unavailable;
-            if totals.is_finished {
-                break;
-            }
+            let step = totals.redriven - before.redriven;
+            self.next_at = begun + self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs(step) / rate);
+            self.redriven += step;
+            self.unavailable += totals.unavailable - before.unavailable;
             if totals.is_backlog_full && !std::mem::replace(&mut has_waited, true) {
-                notice!("{} redriven; waiting for subscribers to process them", totals.redriven);
+                notice!("{} redriven; waiting for subscribers to process them", self.redriven);
+            }
+            before = totals;
+        }
+        if self.reason.is_empty() {
+            redrive.unavailable_reason().clone_into(&mut self.reason);
+        }
+        Ok(before.redriven)
+    }
+
+    /// Waits until the rate allows the next request. Returns false if there is to be none.
+    async fn await_turn(&mut self) -> bool {
+        if let Some(stop) = self.stop.as_mut().filter(|_| self.redriven < self.count) {
+            tokio::select! {
+                biased;
+                () = stop => self.stop = None,
+                () = sleep_until(self.next_at) => {}
             }
         }
-        output
-            .result(&summary, || format!("{} redriven to {}", counted(summary.redriven, "dead letter"), self.name))?;
+        !self.is_cut_short()
+    }
 
-        if summary.unavailable == 0 {
+    /// Fails if a dead letter was unavailable.
+    pub(crate) fn check_available(&self) -> Result<(), Failure> {
+        if self.unavailable == 0 {
             return Ok(());
         }
-        let letters = counted(summary.unavailable, "dead letter");
-        Err(Failure::new(format!(
-            "{letters} not redriven: the message was removed, has expired, or was skipped by a seek, or its route's \
-             condition still fails"
-        ))
-        .advise("`quorate dlq redrive` publishes copies, which every subscription of the topic receives"))
+        // A node of release 0.5.0 gives no reason.
+        let reason = if self.reason.is_empty() { "the original can't be delivered again" } else { &self.reason };
+        Err(Failure::new(format!("{} not redriven: {reason}", counted(self.unavailable, "dead letter")))
+            .advise("`quorate dlq redrive --to TOPIC` publishes them for every subscription of a topic"))
     }
 }

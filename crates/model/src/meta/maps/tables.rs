@@ -200,6 +200,8 @@ pub struct SubscriptionTable {
     by_id: SharedMap<SubscriptionId, Arc<SubscriptionInfo>>,
     /// The subscriptions of each topic that has any, in the order of their names.
     by_topic: SharedMap<TopicId, Vec<Arc<SubscriptionInfo>>>,
+    /// For each dead-letter topic, the number of policies that name it.
+    policies: SharedMap<TopicId, usize>,
 }
 
 impl Measure<SubscriptionName> for Arc<SubscriptionInfo> {
@@ -222,6 +224,11 @@ impl SubscriptionTable {
         self.by_topic.get(&topic).map(Vec::as_slice).unwrap_or_default()
     }
 
+    /// Whether the dead-letter policy of any subscription names this topic.
+    pub fn send_dead_letters_to(&self, topic: TopicId) -> bool {
+        self.policies.contains_key(&topic)
+    }
+
     /// The estimated size of all subscriptions in a checkpoint.
     pub(in crate::meta) fn bytes(&self) -> u64 {
         self.by_name.bytes()
@@ -242,6 +249,9 @@ impl SubscriptionTable {
             self.unindex(&old);
         }
         self.by_id.insert(subscription.id, Arc::clone(&subscription));
+        if let Some(policy) = &subscription.dead_letter {
+            *self.policies.get_or_default(&policy.topic) += 1;
+        }
         let of_topic = self.by_topic.get_or_default(&subscription.topic);
         let position = of_topic.partition_point(|other| other.name < subscription.name);
         of_topic.insert(position, subscription);
@@ -258,11 +268,20 @@ impl SubscriptionTable {
         for subscription in self.by_topic.remove(&topic).unwrap_or_default() {
             self.by_name.remove(&subscription.name);
             self.by_id.remove(&subscription.id);
+            self.uncount_policy(&subscription);
+        }
+    }
+
+    fn uncount_policy(&mut self, subscription: &SubscriptionInfo) {
+        let Some(policy) = &subscription.dead_letter else { return };
+        if let Some(count @ 2..) = self.policies.remove(&policy.topic) {
+            self.policies.insert(policy.topic, count - 1);
         }
     }
 
     fn unindex(&mut self, subscription: &SubscriptionInfo) {
         self.by_id.remove(&subscription.id);
+        self.uncount_policy(subscription);
         let of_topic = self.by_topic.get_or_default(&subscription.topic);
         of_topic.retain(|other| other.id != subscription.id);
         if of_topic.is_empty() {

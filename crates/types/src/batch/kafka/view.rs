@@ -17,7 +17,7 @@ use crate::limits::{
     ATTRIBUTE_KEY_BYTES_MAX, ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX, ORDERING_KEY_BYTES_MAX, TIME_MS_MAX,
 };
 use crate::partitioner::Partitioner;
-use crate::record::{CLAIMED_SOURCE_TOPIC, Record, is_source_topic};
+use crate::record::{CLAIMED_SOURCE_TOPIC, REDRIVEN_TO, Record, is_source_topic};
 
 /// The attribute that says how the ordering key encodes a Kafka key that isn't text of 1 to 1,024 bytes. The next three
 /// constants are its values.
@@ -109,7 +109,8 @@ fn attribute_name(name: &[u8]) -> Option<&str> {
     // A redrive publishes a dead letter to its source topic, and the broker hasn't checked that this producer may
     // publish there. So the header is renamed.
     let name = if is_source_topic(name) { CLAIMED_SOURCE_TOPIC } else { name };
-    (!is_form_attribute(name)).then_some(name)
+    // Only a redrive may address a message to one subscription, and it writes no Kafka batches.
+    (!is_form_attribute(name) && name != REDRIVEN_TO).then_some(name)
 }
 
 /// The text for a header's value, if it fits. Adds the name of a binary header to the list `binary`.

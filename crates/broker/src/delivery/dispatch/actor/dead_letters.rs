@@ -1,6 +1,7 @@
 //! Publishes dead letters, one after another, to the topic that the subscription names.
 
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use futures::FutureExt;
 use quorate_consensus::{RaftGroup, Repeats};
@@ -18,11 +19,16 @@ use tracing::warn;
 
 use super::proposing::{beside, confirmed, propose};
 use super::{DispatchLoop, End};
+use crate::delivery::dispatch::redrive::holder_of;
 use crate::log::append::Append;
 use crate::log::rules::{Origin, TopicRules};
+use crate::platform::deadline::Deadline;
 use crate::platform::limits::{DEAD_LETTER_PAUSE, SETTLEMENT_TIMEOUT};
 use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
+
+/// The longest time for which a dead letter waits for the creation of its holder.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Rate-limits warnings about unpublished dead letters. It is global, because retries run every second and span actors.
 static DELAYED: LazyLock<Repeats> = LazyLock::new(Repeats::default);
@@ -73,7 +79,8 @@ impl DispatchLoop {
         let group = self.group.clone();
         let cluster = Arc::clone(&self.cluster);
         let done = self.dead_letter_command(number, false);
-        self.letter = Some(beside(Letter { group, cluster, append, done }.send()).boxed());
+        let unheld = (holder_of(&map, topic).is_none() && !map.catalog.is_retired(topic.id)).then(|| Arc::clone(topic));
+        self.letter = Some(beside(Letter { group, cluster, unheld, append, done }.send()).boxed());
         Ok(())
     }
 
@@ -155,6 +162,8 @@ impl DispatchLoop {
 struct Letter {
     group: RaftGroup,
     cluster: Arc<Cluster>,
+    /// The dead-letter topic, if no subscription holds its letters yet.
+    unheld: Option<Arc<TopicState>>,
     append: LetterAppend,
     /// The command that drops the dead letter from the outbox.
     done: PartitionCommand,
@@ -174,6 +183,11 @@ impl Letter {
     /// Publishes the dead letter and records that in the source partition. Both steps are idempotent, also across
     /// leaders.
     async fn send(self) -> Result<(), End> {
+        // The holder comes first, because the subscription may be deleted as soon as its letter is stored. If that
+        // fails, the task for retention keeps the topic's messages, tries again, and logs the error.
+        if let Some(topic) = &self.unheld {
+            _ = self.cluster.hold_dead_letters(topic, Deadline::after(HOLDER_TIMEOUT)).await;
+        }
         self.append.send(&self.cluster).await?;
         confirmed(propose(self.group, self.done).await?)
     }

@@ -20,7 +20,7 @@ pub(crate) fn watched<'a>(broker: &Broker, map: &'a ClusterMap) -> BTreeMap<Subs
     };
     let routes =
         map.routes.iter().filter(|(id, _)| map.setting(**id, Setting::SkipUnhealthy).is_some() && is_here(**id));
-    let subscriptions = routes.flat_map(|(_, route)| &route.to).flat_map(|to| map.subscriptions_of(to.topic));
+    let subscriptions = routes.flat_map(|(_, route)| &route.to).flat_map(|to| map.consumers_of(to.topic));
     subscriptions.map(|it| (it.id, &**it)).collect()
 }
 
@@ -42,9 +42,6 @@ pub(super) fn unhealthy(
             || summaries.get(&it.id).is_some_and(|it| it.has_open_breaker || it.backlog_age > Some(age_max))
     };
     topics
-        .filter(|topic| {
-            let subscriptions = map.subscriptions_of(*topic);
-            !subscriptions.is_empty() && subscriptions.iter().all(is_unhealthy)
-        })
+        .filter(|topic| map.consumers_of(*topic).next().is_some() && map.consumers_of(*topic).all(is_unhealthy))
         .collect()
 }

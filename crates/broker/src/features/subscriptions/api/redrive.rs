@@ -1,6 +1,7 @@
-//! `RedriveDeadLetters`: reads a subscription's dead letters, has their original messages delivered again, and marks
-//! the dead letters as redriven (docs/design/failing-consumers.md).
+//! `RedriveDeadLetters`: reads a subscription's dead letters, has their original messages delivered again or else
+//! appends copies, and marks the dead letters as redriven (docs/design/failing-consumers.md).
 
+mod copies;
 mod marks;
 mod token;
 
@@ -9,6 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::TryStreamExt;
 use quorate_filter::Filter;
 use quorate_model::access::Permission;
@@ -18,15 +20,16 @@ use quorate_model::{Executed, MessageId, Offset, Reason, Record, SubscriptionInf
 use quorate_proto::{internal as wire, v1};
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::marks::Marks;
+use self::marks::{Mark, Marks};
 use self::token::Cursor;
-use crate::delivery::dispatch::redrive::{Letter, Redriven};
+use crate::delivery::dispatch::content_bytes;
+use crate::delivery::dispatch::redrive::{Letter, Redriven, RouteCondition};
 use crate::log::convert;
-use crate::log::read::filtering::PacedFilter as _;
+use crate::log::read::filtering::{PacedFilter as _, Verdict};
 use crate::log::read::{Fetch, Fetched, Start};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
-use crate::platform::limits::LIST_SCANNED_MAX;
+use crate::platform::limits::{LIST_SCANNED_MAX, TRANSACTION_DATA_BYTES};
 use crate::platform::partition::Partition;
 use crate::routing::cluster::Leader;
 use crate::routing::router::Routing;
@@ -63,6 +66,7 @@ struct FoundLetter {
     /// The index of the partition that holds the original message.
     source: u32,
     letter: Letter,
+    record: Record,
 }
 
 unary_operations! {
@@ -93,7 +97,8 @@ impl Session {
         let missing = || ApiError::subscription_not_found(&name);
         let subscription = map.subscription(name.as_str()).cloned().ok_or_else(missing)?;
         let topic = map.topic_by_id(subscription.topic).cloned().ok_or_else(missing)?;
-        let Some(letters) = subscription.dead_letter.as_ref().and_then(|policy| map.topic_by_id(policy.topic)) else {
+        let policy = subscription.dead_letter.as_ref().filter(|policy| !map.catalog.is_retired(policy.topic));
+        let Some(letters) = policy.and_then(|policy| map.topic_by_id(policy.topic)) else {
             let text = format!("subscription {name} has no dead-letter policy, so there is no topic to redrive from");
             return Err(ApiError::new(Reason::InvalidArgument, text).with("subscription", &name));
         };
@@ -105,7 +110,7 @@ impl Session {
             session: self,
             subscription,
             topic,
-            marks: Marks::of(self, &map, letters)?,
+            marks: Marks { session: self, holder: self.cluster.hold_dead_letters(letters, deadline).await? },
             filter,
             remaining: if max_messages == 0 { REDRIVE_MESSAGES_MAX } else { max_messages as usize },
             scanned: 0,
@@ -218,6 +223,14 @@ impl RedriveCall<'_> {
 
         let detail = format!("{} dead letters of {}", found.len(), partition.label());
         self.session.audit("subscriptions.redrive", self.subscription.name.as_str(), detail, deadline).await?;
+        let waiting = self.redrive(partition, &found).await?;
+        self.response.backlog_full = waiting.is_some();
+        Ok(waiting.or(unread).map(|next| next..end))
+    }
+
+    /// Reopens the originals of these letters, or else copies the letters, and marks them. Returns the offset of the
+    /// first letter that must wait, because the subscription has no room for another retry.
+    async fn redrive(&mut self, partition: &Partition, found: &[FoundLetter]) -> Result<Option<Offset>, ApiError> {
         let mut by_source: BTreeMap<u32, Vec<Letter>> = BTreeMap::new();
         found.iter().for_each(|it| by_source.entry(it.source).or_default().push(it.letter));
         let mut outcome = Redriven::default();
@@ -227,19 +240,36 @@ impl RedriveCall<'_> {
             outcome.unavailable.extend(unavailable);
         }
 
-        // The letters are marked only after their redrive. If the call fails in between, the next call finds them
-        // again, and the source partitions recognise the letters that they have already redriven.
-        let redriven = found.iter().filter(|it| outcome.redriven.contains(&it.letter.id));
-        self.marks.add(partition, redriven.map(|it| it.position).collect(), deadline).await?;
+        let condition = RouteCondition::of(&self.subscription, &self.session.cluster.map.current())?;
+        let mut marks = Vec::new();
+        let mut waiting = None;
+        for letter in found {
+            let position = letter.position;
+            if outcome.redriven.contains(&letter.letter.id) {
+                marks.push(Mark { position, copy: None });
+            } else if waiting.is_some() || !outcome.unavailable.contains(&letter.letter.id) {
+                waiting.get_or_insert(position.offset());
+            } else {
+                match self.copy_of(letter, &condition).await {
+                    Ok(copy) => marks.push(Mark { position, copy: Some(copy) }),
+                    Err(refusal) => self.count_unavailable(&refusal),
+                }
+            }
+        }
 
-        let is_done =
-            |it: &&FoundLetter| outcome.redriven.contains(&it.letter.id) || outcome.unavailable.contains(&it.letter.id);
-        let unavailable = found.iter().take_while(is_done).filter(|it| outcome.unavailable.contains(&it.letter.id));
-        self.response.unavailable += u32::try_from(unavailable.count()).unwrap_or(u32::MAX);
-        self.response.redriven += u32::try_from(outcome.redriven.len()).unwrap_or(u32::MAX);
-        let waiting = found.iter().find(|it| !is_done(it)).map(|it| it.position.offset());
-        self.response.backlog_full = waiting.is_some();
-        Ok(waiting.or(unread).map(|next| next..end))
+        // The letters are marked only after their originals were reopened. If the call fails in between, the next call
+        // finds them again, and the source partitions recognise the letters that they have already redriven.
+        self.admit_copies(&Vec::from_iter(marks.iter().filter_map(|mark| Some(&mark.copy.as_ref()?.1)))).await?;
+        self.response.redriven += u32::try_from(marks.len()).unwrap_or(u32::MAX);
+        self.marks.add(partition, marks, self.deadline).await?;
+        Ok(waiting)
+    }
+
+    fn count_unavailable(&mut self, refusal: &ApiError) {
+        if self.response.unavailable == 0 {
+            refusal.message().clone_into(&mut self.response.unavailable_reason);
+        }
+        self.response.unavailable += 1;
     }
 
     /// Reads the dead letters to redrive. Also returns the first offset that is left for the next call.
@@ -253,6 +283,7 @@ impl RedriveCall<'_> {
         let decoder = self.session.cluster.reads.decoder();
 
         let mut found = Vec::new();
+        let mut bytes = 0;
         while let Some(fetched) = content.try_next().await? {
             let Fetched::Batch(stored) = fetched else { continue };
             let (records, _memory) = decoder.records(&stored, partition.id).await?;
@@ -267,15 +298,20 @@ impl RedriveCall<'_> {
                 self.scanned += 1;
                 tokio::task::consume_budget().await;
 
-                let Some(letter) = self.letter(partition, offset, &record) else { continue };
+                let Some(letter) = self.letter(partition, offset, record) else { continue };
                 self.has_seen_letter = true;
                 if marked.is_settled(letter.position) {
                     continue;
                 }
                 if let Some(filter) = &self.filter
-                    && !filter.finds(partition, offset, &record).await
+                    && !matches!(filter.verdict(partition, offset, &letter.record).await, Verdict::Take)
                 {
                     continue;
+                }
+                // The letters stay in memory, and their copies must fit into one transaction.
+                bytes += content_bytes(&letter.record) + letter.record.overhead_bytes();
+                if bytes > TRANSACTION_DATA_BYTES && !found.is_empty() {
+                    return Ok((found, Some(offset)));
                 }
                 self.remaining -= 1;
                 found.push(letter);
@@ -285,9 +321,9 @@ impl RedriveCall<'_> {
     }
 
     /// Reads the origin of a dead letter; `None` if the message isn't one of this subscription.
-    fn letter(&self, partition: &Partition, offset: Offset, record: &Record) -> Option<FoundLetter> {
+    fn letter(&self, partition: &Partition, offset: Offset, record: Record) -> Option<FoundLetter> {
         let attribute = |name: &str| record.attributes.iter().find(|(key, _)| key == name).map(|(_, it)| it.as_str());
-        let lane = Lane::of(record).unwrap_or(Lane::LOG);
+        let lane = Lane::of(&record).unwrap_or(Lane::LOG);
         if record.source_topic()? != self.topic.name.as_str()
             || attribute("quorate.subscription")? != self.subscription.name.as_str()
             || lane.delayed
@@ -297,10 +333,13 @@ impl RedriveCall<'_> {
         let letter = Letter {
             id: xxh3_64(convert::message_id(partition.id, offset).as_bytes()),
             offset: Offset::new(attribute("quorate.source_offset")?.parse().ok()?),
-            content: Letter::content_of(record),
+            content: Letter::content_of(&record),
         };
         let source = attribute("quorate.source_partition")?.parse().ok()?;
-        Some(FoundLetter { position: Position { lane, place: LanePosition::at(offset) }, source, letter })
+        // The data is copied, because a slice would keep its whole batch in memory.
+        let data = Bytes::copy_from_slice(&record.data);
+        let record = Record { data, ordering_key: Bytes::copy_from_slice(&record.ordering_key), ..record };
+        Some(FoundLetter { position: Position { lane, place: LanePosition::at(offset) }, source, letter, record })
     }
 
     /// Asks the leader of the partition with the index `source` to deliver the original messages of these dead letters
