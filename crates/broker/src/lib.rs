@@ -24,7 +24,8 @@
 //! | `features::{diagnostics::engine, kafka::engine, push::engine, requests::engine}` | state that `Broker` holds |
 //! | `features::{sagas::engine, schedules::engine, transactions::engine}` | state that `Broker` holds |
 //! | `delivery` | attaches consumers to leaders, at this node or at others |
-//! | `delivery::{dispatch, owed}` | delivers a subscription's messages at a partition's leader, and knows what it owes |
+//! | `delivery::dispatch` | delivers a subscription's messages at a partition's leader |
+//! | `delivery::owed` | finds the messages that a subscription still owes |
 //! | `access` | callers, permissions, quotas and the audit log |
 //! | `log` | appends, the rules for new messages, and reads |
 //! | `routing` | `Cluster`: the map, leaders, peers and the node's budgets |
