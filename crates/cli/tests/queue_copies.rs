@@ -155,19 +155,18 @@ fn a_backup_by_an_older_command_restores_no_finished_or_cancelled_job_even_after
 }
 
 #[test]
-fn a_queue_from_a_backup_by_an_older_command_knows_its_unhandled_jobs_and_records_new_ends() {
+fn a_queue_from_a_backup_by_an_older_command_takes_its_older_jobs_for_unhandled_and_records_new_ends() {
     let cluster = restored_without_records();
     let job = cluster.line("sub workers --count 1 -o json").ok().object();
     let status = format!("message status {} --subscription workers -o json", job["message_id"].as_str().unwrap());
     eventually("the job is done", || (cluster.line(&status).ok().object()["state"] == "done").then_some(()));
-    eventually("the excluded job is reported", || {
-        (partition(&cluster)["cleanup"]["unhandled"]["messages"] == 1).then_some(())
+    eventually("the finished, cancelled and excluded jobs are reported", || {
+        (partition(&cluster)["cleanup"]["unhandled"]["messages"] == 8).then_some(())
     });
 
     cluster.line("subscription delete workers --yes").ok();
-    cluster.line("subscription create again --topic jobs --from unhandled").ok();
-    assert_eq!(backlog(&cluster, "again"), 2, "only the reminder and the excluded job are unhandled");
-    assert_eq!(cluster.line("sub again --count 1 -o raw").ok().text(), "excluded\n");
+    cluster.line("subscription create again --topic jobs").ok();
+    assert_eq!(backlog(&cluster, "again"), 9, "only the job that was done after the restore is handled");
 }
 
 #[test]

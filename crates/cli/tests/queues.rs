@@ -139,14 +139,13 @@ fn unhandled_jobs_are_reported_with_a_working_remedy_and_topic_delete_lists_what
     eventually("they are reported", || {
         (partition(&cluster, "jobs")["cleanup"]["unhandled"]["messages"] == 2).then_some(())
     });
-    let remedy = "quorate subscription create NAME --topic jobs --from unhandled";
+    let remedy = "quorate subscription create NAME --topic jobs";
     assert!(cluster.line("topic get jobs").ok().text().contains(remedy));
     assert!(cluster.line("diagnose --watch 1s").ok().err.contains(remedy));
     cluster.line(remedy.trim_start_matches("quorate ")).ok();
     assert_eq!(cluster.line("sub NAME --count 2 -o raw").ok().text(), "first\nsecond\n");
 
     cluster.line("topic create plain").ok();
-    cluster.line("subscription create wrong --topic plain --from unhandled").fails(1, &["needs a queue"]);
     cluster.line("route create onward --from jobs --to plain").ok();
     assert_eq!(
         Vec::from_iter(cluster.line("topic delete jobs --yes").ok().text().lines()),

@@ -98,6 +98,8 @@ pub enum Bug {
     ReplicaIdReused,
     /// The log is purged before the checkpoint used for restarts has advanced past the purge point.
     PurgeBeforeCheckpoint,
+    /// Commands of a new feature level are proposed while older nodes are still in the cluster.
+    LevelNotAsked,
     /// An initial voter with an empty disk bootstraps a cluster without asking its peers whether one exists.
     FoundedUnasked,
     /// A group that has lost its majority isn't reported as such.
@@ -228,7 +230,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug.
-    pub const ALL: [Bug; 110] = [
+    pub const ALL: [Bug; 107] = [
         Bug::AckBeforeFsync,
         Bug::VoteNotSynced,
         Bug::FsyncErrorIgnored,
@@ -272,6 +274,7 @@ impl Bug {
         Bug::FilterLostAtFailover,
         Bug::ReplicaIdReused,
         Bug::PurgeBeforeCheckpoint,
+        Bug::LevelNotAsked,
         Bug::FoundedUnasked,
         Bug::LostMajorityIgnored,
         Bug::ResponsesUnbounded,

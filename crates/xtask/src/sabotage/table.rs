@@ -314,6 +314,12 @@ const ROWS: &[Row] = &[
         120,
     ),
     row(
+        "level-not-asked",
+        test(5, "server", "upgrade::a_seek_that_must_keep_older_messages_waits_for_the_upgrade"),
+        "the hold refuses the command of level 7",
+        180,
+    ),
+    row(
         "purge-before-checkpoint",
         simulation(WITH_RETENTION, &["--workload", "log", "--faults", "crash,power", "--seconds", "40"]),
         "replicas:",

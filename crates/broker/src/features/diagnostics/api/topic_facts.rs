@@ -1,15 +1,15 @@
 //! Collects the facts about topics for `Diagnose`: their growth, cleanup, imports, settings and replicas.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_model::diagnosis::{self, Facts};
-use quorate_model::names::REDRIVE_PREFIX;
 use quorate_model::{ClusterMap, SubscriptionInfo, TopicState};
 use quorate_proto::v1;
 
 use super::summaries::Reports;
+use crate::delivery::dispatch::redrive::holder_of;
 use crate::features::schemas::engine::with_deleted_schema;
 use crate::log::convert;
 use crate::session::Session;
@@ -135,12 +135,11 @@ fn zone_majorities(
     found
 }
 
-/// The number of dead letters that weren't redriven, for each of `topics` that is a subscription's dead-letter topic.
+/// The number of dead letters that weren't redriven, for each of `topics` that is or was a dead-letter topic.
 fn dead_letters(map: &ClusterMap, topics: &[&Arc<TopicState>], reports: &Reports) -> BTreeMap<String, u64> {
-    let ids: BTreeSet<_> = map.subscriptions.values().filter_map(|it| Some(it.dead_letter.as_ref()?.topic)).collect();
-    let count = |topic: &TopicState| match map.subscription(&format!("{REDRIVE_PREFIX}{}", topic.name)) {
-        Some(redrive) => reports.subscription(map, redrive).backlog_messages,
-        None => reports.topic(topic).messages,
+    let count = |topic: &TopicState| match holder_of(map, topic) {
+        Some(holder) => Some(reports.subscription(map, holder).backlog_messages),
+        None => map.subscriptions.send_dead_letters_to(topic.id).then(|| reports.topic(topic).messages),
     };
-    topics.iter().filter(|it| ids.contains(&it.id)).map(|it| (it.name.to_string(), count(it))).collect()
+    topics.iter().filter_map(|topic| Some((topic.name.to_string(), count(topic)?))).collect()
 }
