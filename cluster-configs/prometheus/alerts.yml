@@ -232,6 +232,18 @@ groups:
           runbook_url: >-
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratebreakeropen{{ end }}
 
+      # The range covers a change of leader.
+      - alert: QuorateFilterFailed
+        expr: max by (subscription, topic) (max_over_time(quorate_subscription_filter_failed{job="quorate"}[1m])) > 0
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: "Subscription {{ $labels.subscription }} has stopped at a message for which its filter fails"
+          action: Run `quorate diagnose backlog`. Change the filter, add a dead-letter topic, or delete the message.
+          runbook: docs/operating/alerts.md#quoratefilterfailed
+          runbook_url: >-
+            {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratefilterfailed{{ end }}
+
       # A busy subscription can reach a limit and still keep up.
       - alert: QuorateDeliveryLimitReached
         expr: |

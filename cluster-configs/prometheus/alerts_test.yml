@@ -690,6 +690,27 @@ tests:
       - alertname: QuorateBreakerOpen
         eval_time: 11m
 
+  - name: QuorateFilterFailed fires across a change of leader, and is silent after a quick repair
+    external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
+    interval: 15s
+    input_series:
+      - series: 'quorate_subscription_filter_failed{job="quorate", instance="b1", topic="orders", subscription="billing", partition="0"}'
+        values: '1x4 stale'
+      - series: 'quorate_subscription_filter_failed{job="quorate", instance="b2", topic="orders", subscription="billing", partition="0"}'
+        values: '_x5 0 1x10'
+      - series: 'quorate_subscription_filter_failed{job="quorate", instance="b1", topic="orders", subscription="shipping", partition="0"}'
+        values: '0x8 1 0x8'
+    alert_rule_test:
+      - alertname: QuorateFilterFailed
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: page, subscription: billing, topic: orders }
+            exp_annotations:
+              summary: Subscription billing has stopped at a message for which its filter fails
+              action: Run `quorate diagnose backlog`. Change the filter, add a dead-letter topic, or delete the message.
+              runbook: docs/operating/alerts.md#quoratefilterfailed
+              runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratefilterfailed
+
   - name: QuorateSagaStuck fires
     external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
     interval: 15s

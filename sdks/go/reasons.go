@@ -114,6 +114,7 @@ const (
 	ErrValueNotFound            Reason = "VALUE_NOT_FOUND"
 	ErrVersionMismatch          Reason = "VERSION_MISMATCH"
 	ErrVersionNotFound          Reason = "VERSION_NOT_FOUND"
+	ErrWouldDropMessages        Reason = "WOULD_DROP_MESSAGES"
 )
 
 var executedByReason = map[Reason]Executed{
@@ -227,4 +228,5 @@ var executedByReason = map[Reason]Executed{
 	ErrValueNotFound:            NotExecuted,
 	ErrVersionMismatch:          NotExecuted,
 	ErrVersionNotFound:          NotExecuted,
+	ErrWouldDropMessages:        NotExecuted,
 }

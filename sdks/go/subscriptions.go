@@ -239,7 +239,7 @@ func (c *Client) SeekSubscription(ctx context.Context, name string, to Position,
 }
 
 // DeleteSubscription deletes a subscription. Without [Force], it fails with [ErrWouldDropMessages] if the subscription
-// has a backlog in a queue that has another subscription, or that drops unhandled jobs.
+// has a backlog in a queue with another subscription.
 func (c *Client) DeleteSubscription(ctx context.Context, name string, options ...DropOption) error {
 	request := &pb.DeleteSubscriptionRequest{Name: name, Force: slices.Contains(options, Force())}
 	_, err := c.subscriptionService().DeleteSubscription(ctx, request)

@@ -36,13 +36,13 @@ type Committed struct {
 	Duplicate bool
 }
 
-// Hold configures a half message. The zero value has no check-backs, and expires after 24 h.
+// Hold configures a half message. The zero value has no check-backs, and stays until it is decided.
 type Hold struct {
 	// CheckTopic gets copies of the first message, with [HandleAttribute], while the decision is overdue.
 	CheckTopic string
 	// CheckAfter is the time until the first check-back: by default 30 s.
 	CheckAfter time.Duration
-	// ExpireAfter is the time after which an undecided half message is discarded: 1 s to 24 h.
+	// ExpireAfter is the time after which an undecided half message is discarded: 1 s to 24 h. By default, never.
 	ExpireAfter time.Duration
 }
 

@@ -542,8 +542,10 @@ type SubscriptionSummary struct {
 	CaughtUpIn *Forecast `protobuf:"bytes,23,opt,name=caught_up_in,json=caughtUpIn,proto3" json:"caught_up_in,omitempty"`
 	// The earliest of all partitions.
 	LosesMessagesIn *Forecast `protobuf:"bytes,24,opt,name=loses_messages_in,json=losesMessagesIn,proto3" json:"loses_messages_in,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Of the first partition that has one.
+	FilterFailedMessageId string `protobuf:"bytes,25,opt,name=filter_failed_message_id,json=filterFailedMessageId,proto3" json:"filter_failed_message_id,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *SubscriptionSummary) Reset() {
@@ -742,6 +744,13 @@ func (x *SubscriptionSummary) GetLosesMessagesIn() *Forecast {
 		return x.LosesMessagesIn
 	}
 	return nil
+}
+
+func (x *SubscriptionSummary) GetFilterFailedMessageId() string {
+	if x != nil {
+		return x.FilterFailedMessageId
+	}
+	return ""
 }
 
 type GetHistoryRequest struct {
@@ -1336,7 +1345,8 @@ const file_quorate_v1_diagnostics_proto_rawDesc = "" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\"\x92\x01\n" +
 	"!ListSubscriptionSummariesResponse\x12E\n" +
 	"\rsubscriptions\x18\x01 \x03(\v2\x1f.quorate.v1.SubscriptionSummaryR\rsubscriptions\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xfe\t\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb7\n" +
+	"\n" +
 	"\x13SubscriptionSummary\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\x16unavailable_partitions\x18\x02 \x01(\rR\x15unavailablePartitions\x12)\n" +
@@ -1364,7 +1374,8 @@ const file_quorate_v1_diagnostics_proto_rawDesc = "" +
 	"\x16recently_lost_messages\x18\x16 \x01(\x04R\x14recentlyLostMessages\x126\n" +
 	"\fcaught_up_in\x18\x17 \x01(\v2\x14.quorate.v1.ForecastR\n" +
 	"caughtUpIn\x12@\n" +
-	"\x11loses_messages_in\x18\x18 \x01(\v2\x14.quorate.v1.ForecastR\x0flosesMessagesIn\x1aB\n" +
+	"\x11loses_messages_in\x18\x18 \x01(\v2\x14.quorate.v1.ForecastR\x0flosesMessagesIn\x127\n" +
+	"\x18filter_failed_message_id\x18\x19 \x01(\tR\x15filterFailedMessageId\x1aB\n" +
 	"\x14RoutedPerSecondEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\x8d\x01\n" +

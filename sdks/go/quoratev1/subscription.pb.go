@@ -341,10 +341,11 @@ type Subscription struct {
 	// A boolean CEL expression that selects the subscription's messages, such as
 	// `attributes["region"] == "eu" && size < 1000`. Its variables are `attributes`, `ordering_key`, `topic`,
 	// `partition`, `offset`, `publish_time`, `priority`, `size` (bytes of data) and `json` (the data, parsed as JSON). At
-	// most 1,024 bytes; see docs/guides/filters.md. Empty: all messages. A message that doesn't match, or causes an
-	// evaluation error, is skipped permanently and uses no credit. A new filter applies only to messages that the
-	// subscription hasn't reached: skipped messages stay skipped, and those in flight or awaiting a retry are still
-	// delivered.
+	// most 1,024 bytes; see docs/guides/filters.md. Empty: all messages. A message that doesn't match, or lacks an
+	// attribute or a field that the filter reads, is skipped permanently and uses no credit. If the filter fails in
+	// another way, the message becomes a dead letter; without a dead-letter policy, its partition waits. A new filter
+	// applies only to messages that the subscription hasn't reached: skipped messages stay skipped, and those in flight
+	// or awaiting a retry are still delivered.
 	Filter string `protobuf:"bytes,11,opt,name=filter,proto3" json:"filter,omitempty"`
 	// Makes the subscription a route: it has no subscribers, and the broker publishes each of its messages to other
 	// topics, once. A route can't be added or removed after creation. A change to it applies to the messages that the
@@ -733,7 +734,7 @@ func (x *PushConfig) GetSecretFingerprint() string {
 
 // The destinations and transformations of routed messages. Expressions are in CEL, over the same variables as `filter`.
 // A string result is used as it is; any other result is written as JSON. If an expression fails, the message is
-// dead-lettered, or skipped if there is no dead-letter policy.
+// dead-lettered, or retried if there is no dead-letter policy.
 type Route struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 16 topics. ROUTE_LOOP: messages could come back to the subscription's topic.
@@ -1174,8 +1175,6 @@ type SubscriptionPartitionStatus struct {
 	LastError string `protobuf:"bytes,22,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
 	// Messages that the filter didn't match.
 	FilteredTotal uint64 `protobuf:"varint,50,opt,name=filtered_total,json=filteredTotal,proto3" json:"filtered_total,omitempty"`
-	// Messages for which the filter or the route failed, and which didn't become dead letters.
-	FailedTotal uint64 `protobuf:"varint,51,opt,name=failed_total,json=failedTotal,proto3" json:"failed_total,omitempty"`
 	// Messages that expired before they were acknowledged.
 	ExpiredTotal uint64 `protobuf:"varint,52,opt,name=expired_total,json=expiredTotal,proto3" json:"expired_total,omitempty"`
 	// Of `backlog_messages` and `oldest_unacknowledged_age`.
@@ -1196,8 +1195,11 @@ type SubscriptionPartitionStatus struct {
 	// Whether a consumer other than a share group's member is attached, has pulled within the last minute, or holds a
 	// message.
 	HasNativeConsumers bool `protobuf:"varint,60,opt,name=has_native_consumers,json=hasNativeConsumers,proto3" json:"has_native_consumers,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The first message in the backlog for which the filter fails, if the subscription has no dead-letter policy. The
+	// later messages of its partition wait for it. Empty: none.
+	FilterFailedMessageId string `protobuf:"bytes,61,opt,name=filter_failed_message_id,json=filterFailedMessageId,proto3" json:"filter_failed_message_id,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *SubscriptionPartitionStatus) Reset() {
@@ -1391,13 +1393,6 @@ func (x *SubscriptionPartitionStatus) GetFilteredTotal() uint64 {
 	return 0
 }
 
-func (x *SubscriptionPartitionStatus) GetFailedTotal() uint64 {
-	if x != nil {
-		return x.FailedTotal
-	}
-	return 0
-}
-
 func (x *SubscriptionPartitionStatus) GetExpiredTotal() uint64 {
 	if x != nil {
 		return x.ExpiredTotal
@@ -1459,6 +1454,13 @@ func (x *SubscriptionPartitionStatus) GetHasNativeConsumers() bool {
 		return x.HasNativeConsumers
 	}
 	return false
+}
+
+func (x *SubscriptionPartitionStatus) GetFilterFailedMessageId() string {
+	if x != nil {
+		return x.FilterFailedMessageId
+	}
+	return ""
 }
 
 // A consumer of one partition. Pulls with the same caller, name, IP address and node count as one consumer.
@@ -1715,8 +1717,7 @@ type CreateSubscriptionRequest struct {
 	Subscription *Subscription          `protobuf:"bytes,1,opt,name=subscription,proto3" json:"subscription,omitempty"`
 	// The start position in every partition. It is resolved to offsets before the subscription is created, so messages
 	// published after the response are included. NO_LEADER: a partition has no leader to resolve it. Absent: the end of
-	// the log. The subscription of a queue then also gets the jobs that nobody has handled, except those that a
-	// subscription with the same filter, or with none, still needs.
+	// the log. The subscription of a queue then also gets every job that nobody has handled.
 	Start *Position `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
 	// An idempotency key chosen by the client, at most 128 bytes. A retry with the same id succeeds without being applied
 	// again, as long as the id is among the last 10,000 that changed a subscription. SUBSCRIPTION_NOT_FOUND: the request
@@ -2155,7 +2156,9 @@ type DeleteSubscriptionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// As in CreateSubscriptionRequest.
-	RequestId     string `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	RequestId string `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// Deletes the subscription of a queue even if jobs that it owes are lost.
+	Force         bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2202,6 +2205,13 @@ func (x *DeleteSubscriptionRequest) GetRequestId() string {
 		return x.RequestId
 	}
 	return ""
+}
+
+func (x *DeleteSubscriptionRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
 }
 
 type DeleteSubscriptionResponse struct {
@@ -2521,16 +2531,17 @@ type RedriveDeadLettersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Messages that will be delivered again.
 	Redriven uint32 `protobuf:"varint,1,opt,name=redriven,proto3" json:"redriven,omitempty"`
-	// Dead letters whose message can't be delivered again: it was removed by retention, was deleted, has expired, or lies
-	// before the subscription's position after a seek. They aren't marked; `quorate dlq redrive` publishes copies.
+	// Dead letters whose original message can't be delivered again, and of which no copy could be appended. They stay.
 	Unavailable uint32 `protobuf:"varint,2,opt,name=unavailable,proto3" json:"unavailable,omitempty"`
 	// Empty: all dead letters were examined.
 	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// The subscription has as many messages awaiting delivery as a redrive allows. Continue once subscribers have
 	// processed some.
-	BacklogFull   bool `protobuf:"varint,4,opt,name=backlog_full,json=backlogFull,proto3" json:"backlog_full,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	BacklogFull bool `protobuf:"varint,4,opt,name=backlog_full,json=backlogFull,proto3" json:"backlog_full,omitempty"`
+	// Why the first of the unavailable dead letters wasn't redriven.
+	UnavailableReason string `protobuf:"bytes,5,opt,name=unavailable_reason,json=unavailableReason,proto3" json:"unavailable_reason,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *RedriveDeadLettersResponse) Reset() {
@@ -2591,6 +2602,13 @@ func (x *RedriveDeadLettersResponse) GetBacklogFull() bool {
 	return false
 }
 
+func (x *RedriveDeadLettersResponse) GetUnavailableReason() string {
+	if x != nil {
+		return x.UnavailableReason
+	}
+	return ""
+}
+
 type SeekSubscriptionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -2605,7 +2623,9 @@ type SeekSubscriptionRequest struct {
 	// Restores a snapshot of any subscription of the topic, as far as the log is retained. Use it instead of `position`
 	// and `partitions`. Partitions added after the snapshot stay as they are. Messages that were in flight or awaiting a
 	// retry are delivered, with their attempt counts reset.
-	Snapshot      []byte `protobuf:"bytes,5,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	Snapshot []byte `protobuf:"bytes,5,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	// Makes a seek to a time also skip the older messages that the subscription owes. Other seeks always do that.
+	Force         bool `protobuf:"varint,6,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2675,6 +2695,13 @@ func (x *SeekSubscriptionRequest) GetSnapshot() []byte {
 	return nil
 }
 
+func (x *SeekSubscriptionRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
 // Returned only if every partition was moved. Otherwise the call fails, with `moved_partitions` and `other_partitions`
 // in the error's metadata; a retry moves the remaining partitions.
 type SeekSubscriptionResponse struct {
@@ -2724,7 +2751,7 @@ func (x *SeekSubscriptionResponse) GetPartitions() []*SeekedPartition {
 type SeekedPartition struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Nothing before it is delivered.
+	// Nothing before it is delivered, except what the subscription owed before a seek to a time without `force`.
 	Offset        uint64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2864,6 +2891,208 @@ func (x *SnapshotSubscriptionResponse) GetSnapshot() []byte {
 	return nil
 }
 
+type PreviewRemovalRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Types that are valid to be assigned to Target:
+	//
+	//	*PreviewRemovalRequest_Topic
+	//	*PreviewRemovalRequest_Subscription
+	Target isPreviewRemovalRequest_Target `protobuf_oneof:"target"`
+	// As `position` in SeekSubscriptionRequest.
+	Before *Position `protobuf:"bytes,3,opt,name=before,proto3" json:"before,omitempty"`
+	// As in SeekSubscriptionRequest.
+	Partitions []*PartitionPosition `protobuf:"bytes,4,rep,name=partitions,proto3" json:"partitions,omitempty"`
+	// The topic's new limits, instead of a position. Only those count that are lower than the present ones. The count for
+	// a limit on bytes is an estimate.
+	Retention     *Retention `protobuf:"bytes,5,opt,name=retention,proto3" json:"retention,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PreviewRemovalRequest) Reset() {
+	*x = PreviewRemovalRequest{}
+	mi := &file_quorate_v1_subscription_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PreviewRemovalRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PreviewRemovalRequest) ProtoMessage() {}
+
+func (x *PreviewRemovalRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_subscription_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PreviewRemovalRequest.ProtoReflect.Descriptor instead.
+func (*PreviewRemovalRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *PreviewRemovalRequest) GetTarget() isPreviewRemovalRequest_Target {
+	if x != nil {
+		return x.Target
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetTopic() string {
+	if x != nil {
+		if x, ok := x.Target.(*PreviewRemovalRequest_Topic); ok {
+			return x.Topic
+		}
+	}
+	return ""
+}
+
+func (x *PreviewRemovalRequest) GetSubscription() string {
+	if x != nil {
+		if x, ok := x.Target.(*PreviewRemovalRequest_Subscription); ok {
+			return x.Subscription
+		}
+	}
+	return ""
+}
+
+func (x *PreviewRemovalRequest) GetBefore() *Position {
+	if x != nil {
+		return x.Before
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetPartitions() []*PartitionPosition {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
+}
+
+func (x *PreviewRemovalRequest) GetRetention() *Retention {
+	if x != nil {
+		return x.Retention
+	}
+	return nil
+}
+
+type isPreviewRemovalRequest_Target interface {
+	isPreviewRemovalRequest_Target()
+}
+
+type PreviewRemovalRequest_Topic struct {
+	// Alone: the topic's deletion. With a position: a purge. With `retention`: an update to these limits.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3,oneof"`
+}
+
+type PreviewRemovalRequest_Subscription struct {
+	// Alone: the subscription's deletion. With a position: a seek, which has `force` if the position is a time.
+	Subscription string `protobuf:"bytes,2,opt,name=subscription,proto3,oneof"`
+}
+
+func (*PreviewRemovalRequest_Topic) isPreviewRemovalRequest_Target() {}
+
+func (*PreviewRemovalRequest_Subscription) isPreviewRemovalRequest_Target() {}
+
+type PreviewRemovalResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The messages that would be deleted from the topic. 0 for a subscription.
+	Messages uint64 `protobuf:"varint,1,opt,name=messages,proto3" json:"messages,omitempty"`
+	// The messages that would be deleted or skipped, although at least one subscription owes them.
+	OwedMessages uint64 `protobuf:"varint,2,opt,name=owed_messages,json=owedMessages,proto3" json:"owed_messages,omitempty"`
+	// How many of them each subscription or route owes, as far as the caller may see it. Counts of 0 are left out.
+	Subscriptions map[string]uint64 `protobuf:"bytes,3,rep,name=subscriptions,proto3" json:"subscriptions,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// How many of `messages` each consumer group hasn't committed, as far as the caller may see it.
+	ConsumerGroups map[string]uint64 `protobuf:"bytes,4,rep,name=consumer_groups,json=consumerGroups,proto3" json:"consumer_groups,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// A leader didn't answer, so the counts may be too low.
+	Incomplete bool `protobuf:"varint,5,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
+	// A filter wasn't evaluated for all messages, so the counts of owed messages may be too high. Later calls continue.
+	Estimated     bool `protobuf:"varint,6,opt,name=estimated,proto3" json:"estimated,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PreviewRemovalResponse) Reset() {
+	*x = PreviewRemovalResponse{}
+	mi := &file_quorate_v1_subscription_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PreviewRemovalResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PreviewRemovalResponse) ProtoMessage() {}
+
+func (x *PreviewRemovalResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_subscription_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PreviewRemovalResponse.ProtoReflect.Descriptor instead.
+func (*PreviewRemovalResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *PreviewRemovalResponse) GetMessages() uint64 {
+	if x != nil {
+		return x.Messages
+	}
+	return 0
+}
+
+func (x *PreviewRemovalResponse) GetOwedMessages() uint64 {
+	if x != nil {
+		return x.OwedMessages
+	}
+	return 0
+}
+
+func (x *PreviewRemovalResponse) GetSubscriptions() map[string]uint64 {
+	if x != nil {
+		return x.Subscriptions
+	}
+	return nil
+}
+
+func (x *PreviewRemovalResponse) GetConsumerGroups() map[string]uint64 {
+	if x != nil {
+		return x.ConsumerGroups
+	}
+	return nil
+}
+
+func (x *PreviewRemovalResponse) GetIncomplete() bool {
+	if x != nil {
+		return x.Incomplete
+	}
+	return false
+}
+
+func (x *PreviewRemovalResponse) GetEstimated() bool {
+	if x != nil {
+		return x.Estimated
+	}
+	return false
+}
+
 type TestFilterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The topic whose messages are tested.
@@ -2883,7 +3112,7 @@ type TestFilterRequest struct {
 
 func (x *TestFilterRequest) Reset() {
 	*x = TestFilterRequest{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[33]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2895,7 +3124,7 @@ func (x *TestFilterRequest) String() string {
 func (*TestFilterRequest) ProtoMessage() {}
 
 func (x *TestFilterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[33]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2908,7 +3137,7 @@ func (x *TestFilterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TestFilterRequest.ProtoReflect.Descriptor instead.
 func (*TestFilterRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{33}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TestFilterRequest) GetSource() isTestFilterRequest_Source {
@@ -2984,7 +3213,7 @@ type TestFilterResponse struct {
 
 func (x *TestFilterResponse) Reset() {
 	*x = TestFilterResponse{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[34]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2996,7 +3225,7 @@ func (x *TestFilterResponse) String() string {
 func (*TestFilterResponse) ProtoMessage() {}
 
 func (x *TestFilterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[34]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3009,7 +3238,7 @@ func (x *TestFilterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TestFilterResponse.ProtoReflect.Descriptor instead.
 func (*TestFilterResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{34}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TestFilterResponse) GetTested() uint32 {
@@ -3057,7 +3286,7 @@ type FilterFailure struct {
 
 func (x *FilterFailure) Reset() {
 	*x = FilterFailure{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[35]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3069,7 +3298,7 @@ func (x *FilterFailure) String() string {
 func (*FilterFailure) ProtoMessage() {}
 
 func (x *FilterFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[35]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3082,7 +3311,7 @@ func (x *FilterFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FilterFailure.ProtoReflect.Descriptor instead.
 func (*FilterFailure) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{35}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *FilterFailure) GetMessageId() string {
@@ -3114,7 +3343,7 @@ type TestRouteRequest struct {
 
 func (x *TestRouteRequest) Reset() {
 	*x = TestRouteRequest{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[36]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3126,7 +3355,7 @@ func (x *TestRouteRequest) String() string {
 func (*TestRouteRequest) ProtoMessage() {}
 
 func (x *TestRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[36]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3139,7 +3368,7 @@ func (x *TestRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TestRouteRequest.ProtoReflect.Descriptor instead.
 func (*TestRouteRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{36}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *TestRouteRequest) GetTopic() string {
@@ -3191,7 +3420,7 @@ type TestRouteResponse struct {
 
 func (x *TestRouteResponse) Reset() {
 	*x = TestRouteResponse{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[37]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3203,7 +3432,7 @@ func (x *TestRouteResponse) String() string {
 func (*TestRouteResponse) ProtoMessage() {}
 
 func (x *TestRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[37]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3216,7 +3445,7 @@ func (x *TestRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TestRouteResponse.ProtoReflect.Descriptor instead.
 func (*TestRouteResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{37}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *TestRouteResponse) GetTested() uint32 {
@@ -3273,7 +3502,7 @@ type RoutedMessage struct {
 
 func (x *RoutedMessage) Reset() {
 	*x = RoutedMessage{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[38]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3285,7 +3514,7 @@ func (x *RoutedMessage) String() string {
 func (*RoutedMessage) ProtoMessage() {}
 
 func (x *RoutedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[38]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3298,7 +3527,7 @@ func (x *RoutedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutedMessage.ProtoReflect.Descriptor instead.
 func (*RoutedMessage) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{38}
+	return file_quorate_v1_subscription_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RoutedMessage) GetMessage() *ReceivedMessage {
@@ -3323,7 +3552,7 @@ type RetryPolicy_Immediate struct {
 
 func (x *RetryPolicy_Immediate) Reset() {
 	*x = RetryPolicy_Immediate{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[41]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3335,7 +3564,7 @@ func (x *RetryPolicy_Immediate) String() string {
 func (*RetryPolicy_Immediate) ProtoMessage() {}
 
 func (x *RetryPolicy_Immediate) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[41]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3360,7 +3589,7 @@ type RetryPolicy_Fixed struct {
 
 func (x *RetryPolicy_Fixed) Reset() {
 	*x = RetryPolicy_Fixed{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[42]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3372,7 +3601,7 @@ func (x *RetryPolicy_Fixed) String() string {
 func (*RetryPolicy_Fixed) ProtoMessage() {}
 
 func (x *RetryPolicy_Fixed) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[42]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3406,7 +3635,7 @@ type RetryPolicy_Linear struct {
 
 func (x *RetryPolicy_Linear) Reset() {
 	*x = RetryPolicy_Linear{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[43]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3418,7 +3647,7 @@ func (x *RetryPolicy_Linear) String() string {
 func (*RetryPolicy_Linear) ProtoMessage() {}
 
 func (x *RetryPolicy_Linear) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[43]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3468,7 +3697,7 @@ type RetryPolicy_Exponential struct {
 
 func (x *RetryPolicy_Exponential) Reset() {
 	*x = RetryPolicy_Exponential{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[44]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3480,7 +3709,7 @@ func (x *RetryPolicy_Exponential) String() string {
 func (*RetryPolicy_Exponential) ProtoMessage() {}
 
 func (x *RetryPolicy_Exponential) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[44]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3526,7 +3755,7 @@ type RetryPolicy_Explicit struct {
 
 func (x *RetryPolicy_Explicit) Reset() {
 	*x = RetryPolicy_Explicit{}
-	mi := &file_quorate_v1_subscription_proto_msgTypes[45]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3538,7 +3767,7 @@ func (x *RetryPolicy_Explicit) String() string {
 func (*RetryPolicy_Explicit) ProtoMessage() {}
 
 func (x *RetryPolicy_Explicit) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_subscription_proto_msgTypes[45]
+	mi := &file_quorate_v1_subscription_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3566,7 +3795,7 @@ var File_quorate_v1_subscription_proto protoreflect.FileDescriptor
 const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\n" +
 	"\x1dquorate/v1/subscription.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19quorate/v1/forecast.proto\x1a\x18quorate/v1/message.proto\x1a\x17quorate/v1/reader.proto\"\xba\b\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a google/protobuf/field_mask.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19quorate/v1/forecast.proto\x1a\x18quorate/v1/message.proto\x1a\x17quorate/v1/reader.proto\x1a\x16quorate/v1/topic.proto\"\xba\b\n" +
 	"\fSubscription\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x0fsubscription_id\x18\x02 \x01(\x04R\x0esubscriptionId\x12\x14\n" +
@@ -3656,7 +3885,7 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x10DeadLetterPolicy\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x127\n" +
 	"\x15max_delivery_attempts\x18\x02 \x01(\rH\x00R\x13maxDeliveryAttempts\x88\x01\x01B\x18\n" +
-	"\x16_max_delivery_attempts\"\xe0\f\n" +
+	"\x16_max_delivery_attempts\"\x8a\r\n" +
 	"\x1bSubscriptionPartitionStatus\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12)\n" +
 	"\x10backlog_messages\x18\x02 \x01(\x04R\x0fbacklogMessages\x12U\n" +
@@ -3684,8 +3913,7 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x11breaker_open_time\x18\x15 \x01(\v2\x1a.google.protobuf.TimestampR\x0fbreakerOpenTime\x12\x1d\n" +
 	"\n" +
 	"last_error\x18\x16 \x01(\tR\tlastError\x12%\n" +
-	"\x0efiltered_total\x182 \x01(\x04R\rfilteredTotal\x12!\n" +
-	"\ffailed_total\x183 \x01(\x04R\vfailedTotal\x12#\n" +
+	"\x0efiltered_total\x182 \x01(\x04R\rfilteredTotal\x12#\n" +
 	"\rexpired_total\x184 \x01(\x04R\fexpiredTotal\x120\n" +
 	"\baccuracy\x185 \x01(\x0e2\x14.quorate.v1.AccuracyR\baccuracy\x12=\n" +
 	"\rreached_limit\x186 \x01(\v2\x18.quorate.v1.ReachedLimitR\freachedLimit\x124\n" +
@@ -3695,9 +3923,10 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x11loses_messages_in\x189 \x01(\v2\x14.quorate.v1.ForecastR\x0flosesMessagesIn\x12'\n" +
 	"\x0fcancelled_total\x18: \x01(\x04R\x0ecancelledTotal\x121\n" +
 	"\x12lowest_owed_offset\x18; \x01(\x04H\x01R\x10lowestOwedOffset\x88\x01\x01\x120\n" +
-	"\x14has_native_consumers\x18< \x01(\bR\x12hasNativeConsumersB\x12\n" +
+	"\x14has_native_consumers\x18< \x01(\bR\x12hasNativeConsumers\x127\n" +
+	"\x18filter_failed_message_id\x18= \x01(\tR\x15filterFailedMessageIdB\x12\n" +
 	"\x10_position_offsetB\x15\n" +
-	"\x13_lowest_owed_offset\"\xbf\x03\n" +
+	"\x13_lowest_owed_offsetJ\x04\b3\x104R\ffailed_total\"\xbf\x03\n" +
 	"\bConsumer\x12,\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x18.quorate.v1.ConsumerKindR\x04kind\x12\x16\n" +
 	"\x06caller\x18\x02 \x01(\tR\x06caller\x12\x18\n" +
@@ -3746,11 +3975,12 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"request_id\x18\x03 \x01(\tR\trequestId\x12\x14\n" +
 	"\x05adopt\x18\x04 \x01(\bR\x05adopt\"Z\n" +
 	"\x1aUpdateSubscriptionResponse\x12<\n" +
-	"\fsubscription\x18\x01 \x01(\v2\x18.quorate.v1.SubscriptionR\fsubscription\"N\n" +
+	"\fsubscription\x18\x01 \x01(\v2\x18.quorate.v1.SubscriptionR\fsubscription\"d\n" +
 	"\x19DeleteSubscriptionRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
-	"request_id\x18\x02 \x01(\tR\trequestId\"\x1c\n" +
+	"request_id\x18\x02 \x01(\tR\trequestId\x12\x14\n" +
+	"\x05force\x18\x03 \x01(\bR\x05force\"\x1c\n" +
 	"\x1aDeleteSubscriptionResponse\"M\n" +
 	"\x18PauseSubscriptionRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
@@ -3771,12 +4001,13 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"message_id\x18\x03 \x01(\tR\tmessageId\x12!\n" +
 	"\fmax_messages\x18\x04 \x01(\rR\vmaxMessages\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x05 \x01(\tR\tpageToken\"\xa5\x01\n" +
+	"page_token\x18\x05 \x01(\tR\tpageToken\"\xd4\x01\n" +
 	"\x1aRedriveDeadLettersResponse\x12\x1a\n" +
 	"\bredriven\x18\x01 \x01(\rR\bredriven\x12 \n" +
 	"\vunavailable\x18\x02 \x01(\rR\vunavailable\x12&\n" +
 	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12!\n" +
-	"\fbacklog_full\x18\x04 \x01(\bR\vbacklogFull\"\xd9\x01\n" +
+	"\fbacklog_full\x18\x04 \x01(\bR\vbacklogFull\x12-\n" +
+	"\x12unavailable_reason\x18\x05 \x01(\tR\x11unavailableReason\"\xef\x01\n" +
 	"\x17SeekSubscriptionRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x120\n" +
 	"\bposition\x18\x02 \x01(\v2\x14.quorate.v1.PositionR\bposition\x12=\n" +
@@ -3785,7 +4016,8 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"partitions\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x04 \x01(\tR\trequestId\x12\x1a\n" +
-	"\bsnapshot\x18\x05 \x01(\fR\bsnapshot\"W\n" +
+	"\bsnapshot\x18\x05 \x01(\fR\bsnapshot\x12\x14\n" +
+	"\x05force\x18\x06 \x01(\bR\x05force\"W\n" +
 	"\x18SeekSubscriptionResponse\x12;\n" +
 	"\n" +
 	"partitions\x18\x01 \x03(\v2\x1b.quorate.v1.SeekedPartitionR\n" +
@@ -3796,7 +4028,31 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x1bSnapshotSubscriptionRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\":\n" +
 	"\x1cSnapshotSubscriptionResponse\x12\x1a\n" +
-	"\bsnapshot\x18\x01 \x01(\fR\bsnapshot\"\x87\x01\n" +
+	"\bsnapshot\x18\x01 \x01(\fR\bsnapshot\"\x81\x02\n" +
+	"\x15PreviewRemovalRequest\x12\x16\n" +
+	"\x05topic\x18\x01 \x01(\tH\x00R\x05topic\x12$\n" +
+	"\fsubscription\x18\x02 \x01(\tH\x00R\fsubscription\x12,\n" +
+	"\x06before\x18\x03 \x01(\v2\x14.quorate.v1.PositionR\x06before\x12=\n" +
+	"\n" +
+	"partitions\x18\x04 \x03(\v2\x1d.quorate.v1.PartitionPositionR\n" +
+	"partitions\x123\n" +
+	"\tretention\x18\x05 \x01(\v2\x15.quorate.v1.RetentionR\tretentionB\b\n" +
+	"\x06target\"\xda\x03\n" +
+	"\x16PreviewRemovalResponse\x12\x1a\n" +
+	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12#\n" +
+	"\rowed_messages\x18\x02 \x01(\x04R\fowedMessages\x12[\n" +
+	"\rsubscriptions\x18\x03 \x03(\v25.quorate.v1.PreviewRemovalResponse.SubscriptionsEntryR\rsubscriptions\x12_\n" +
+	"\x0fconsumer_groups\x18\x04 \x03(\v26.quorate.v1.PreviewRemovalResponse.ConsumerGroupsEntryR\x0econsumerGroups\x12\x1e\n" +
+	"\n" +
+	"incomplete\x18\x05 \x01(\bR\n" +
+	"incomplete\x12\x1c\n" +
+	"\testimated\x18\x06 \x01(\bR\testimated\x1a@\n" +
+	"\x12SubscriptionsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aA\n" +
+	"\x13ConsumerGroupsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x87\x01\n" +
 	"\x11TestFilterRequest\x12\x16\n" +
 	"\x05topic\x18\x01 \x01(\tH\x00R\x05topic\x12$\n" +
 	"\fsubscription\x18\x02 \x01(\tH\x00R\fsubscription\x12\x16\n" +
@@ -3860,7 +4116,7 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x14CONSUMER_KIND_STREAM\x10\x01\x12\x16\n" +
 	"\x12CONSUMER_KIND_PULL\x10\x02\x12\x16\n" +
 	"\x12CONSUMER_KIND_PUSH\x10\x03\x12\x17\n" +
-	"\x13CONSUMER_KIND_ROUTE\x10\x042\xee\f\n" +
+	"\x13CONSUMER_KIND_ROUTE\x10\x042\xe8\r\n" +
 	"\x13SubscriptionService\x12\x8c\x01\n" +
 	"\x12CreateSubscription\x12%.quorate.v1.CreateSubscriptionRequest\x1a&.quorate.v1.CreateSubscriptionResponse\"'\x82\xd3\xe4\x93\x02!:\fsubscription\"\x11/v1/subscriptions\x12|\n" +
 	"\x0fGetSubscription\x12\".quorate.v1.GetSubscriptionRequest\x1a#.quorate.v1.GetSubscriptionResponse\" \x82\xd3\xe4\x93\x02\x1a\x12\x18/v1/subscriptions/{name}\x12{\n" +
@@ -3871,7 +4127,8 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x12ResumeSubscription\x12%.quorate.v1.ResumeSubscriptionRequest\x1a&.quorate.v1.ResumeSubscriptionResponse\"*\x82\xd3\xe4\x93\x02$:\x01*\"\x1f/v1/subscriptions/{name}:resume\x12\x90\x01\n" +
 	"\x12RedriveDeadLetters\x12%.quorate.v1.RedriveDeadLettersRequest\x1a&.quorate.v1.RedriveDeadLettersResponse\"+\x82\xd3\xe4\x93\x02%:\x01*\" /v1/subscriptions/{name}:redrive\x12\x87\x01\n" +
 	"\x10SeekSubscription\x12#.quorate.v1.SeekSubscriptionRequest\x1a$.quorate.v1.SeekSubscriptionResponse\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/v1/subscriptions/{name}:seek\x12\x94\x01\n" +
-	"\x14SnapshotSubscription\x12'.quorate.v1.SnapshotSubscriptionRequest\x1a(.quorate.v1.SnapshotSubscriptionResponse\")\x82\xd3\xe4\x93\x02#\x12!/v1/subscriptions/{name}:snapshot\x12h\n" +
+	"\x14SnapshotSubscription\x12'.quorate.v1.SnapshotSubscriptionRequest\x1a(.quorate.v1.SnapshotSubscriptionResponse\")\x82\xd3\xe4\x93\x02#\x12!/v1/subscriptions/{name}:snapshot\x12x\n" +
+	"\x0ePreviewRemoval\x12!.quorate.v1.PreviewRemovalRequest\x1a\".quorate.v1.PreviewRemovalResponse\"\x1f\x82\xd3\xe4\x93\x02\x19:\x01*\"\x14/v1/removals:preview\x12h\n" +
 	"\n" +
 	"TestFilter\x12\x1d.quorate.v1.TestFilterRequest\x1a\x1e.quorate.v1.TestFilterResponse\"\x1b\x82\xd3\xe4\x93\x02\x15:\x01*\"\x10/v1/filters:test\x12d\n" +
 	"\tTestRoute\x12\x1c.quorate.v1.TestRouteRequest\x1a\x1d.quorate.v1.TestRouteResponse\"\x1a\x82\xd3\xe4\x93\x02\x14:\x01*\"\x0f/v1/routes:testBK\n" +
@@ -3890,7 +4147,7 @@ func file_quorate_v1_subscription_proto_rawDescGZIP() []byte {
 }
 
 var file_quorate_v1_subscription_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_quorate_v1_subscription_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_quorate_v1_subscription_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
 var file_quorate_v1_subscription_proto_goTypes = []any{
 	(PushFormat)(0),                      // 0: quorate.v1.PushFormat
 	(RouteStrategy)(0),                   // 1: quorate.v1.RouteStrategy
@@ -3930,122 +4187,134 @@ var file_quorate_v1_subscription_proto_goTypes = []any{
 	(*SeekedPartition)(nil),              // 35: quorate.v1.SeekedPartition
 	(*SnapshotSubscriptionRequest)(nil),  // 36: quorate.v1.SnapshotSubscriptionRequest
 	(*SnapshotSubscriptionResponse)(nil), // 37: quorate.v1.SnapshotSubscriptionResponse
-	(*TestFilterRequest)(nil),            // 38: quorate.v1.TestFilterRequest
-	(*TestFilterResponse)(nil),           // 39: quorate.v1.TestFilterResponse
-	(*FilterFailure)(nil),                // 40: quorate.v1.FilterFailure
-	(*TestRouteRequest)(nil),             // 41: quorate.v1.TestRouteRequest
-	(*TestRouteResponse)(nil),            // 42: quorate.v1.TestRouteResponse
-	(*RoutedMessage)(nil),                // 43: quorate.v1.RoutedMessage
-	nil,                                  // 44: quorate.v1.Subscription.LabelsEntry
-	nil,                                  // 45: quorate.v1.Route.SetAttributesEntry
-	(*RetryPolicy_Immediate)(nil),        // 46: quorate.v1.RetryPolicy.Immediate
-	(*RetryPolicy_Fixed)(nil),            // 47: quorate.v1.RetryPolicy.Fixed
-	(*RetryPolicy_Linear)(nil),           // 48: quorate.v1.RetryPolicy.Linear
-	(*RetryPolicy_Exponential)(nil),      // 49: quorate.v1.RetryPolicy.Exponential
-	(*RetryPolicy_Explicit)(nil),         // 50: quorate.v1.RetryPolicy.Explicit
-	nil,                                  // 51: quorate.v1.TestRouteResponse.DestinationsEntry
-	(*durationpb.Duration)(nil),          // 52: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),        // 53: google.protobuf.Timestamp
-	(Accuracy)(0),                        // 54: quorate.v1.Accuracy
-	(*ReachedLimit)(nil),                 // 55: quorate.v1.ReachedLimit
-	(*Forecast)(nil),                     // 56: quorate.v1.Forecast
-	(*Position)(nil),                     // 57: quorate.v1.Position
-	(*fieldmaskpb.FieldMask)(nil),        // 58: google.protobuf.FieldMask
-	(*PartitionPosition)(nil),            // 59: quorate.v1.PartitionPosition
-	(*ReceivedMessage)(nil),              // 60: quorate.v1.ReceivedMessage
+	(*PreviewRemovalRequest)(nil),        // 38: quorate.v1.PreviewRemovalRequest
+	(*PreviewRemovalResponse)(nil),       // 39: quorate.v1.PreviewRemovalResponse
+	(*TestFilterRequest)(nil),            // 40: quorate.v1.TestFilterRequest
+	(*TestFilterResponse)(nil),           // 41: quorate.v1.TestFilterResponse
+	(*FilterFailure)(nil),                // 42: quorate.v1.FilterFailure
+	(*TestRouteRequest)(nil),             // 43: quorate.v1.TestRouteRequest
+	(*TestRouteResponse)(nil),            // 44: quorate.v1.TestRouteResponse
+	(*RoutedMessage)(nil),                // 45: quorate.v1.RoutedMessage
+	nil,                                  // 46: quorate.v1.Subscription.LabelsEntry
+	nil,                                  // 47: quorate.v1.Route.SetAttributesEntry
+	(*RetryPolicy_Immediate)(nil),        // 48: quorate.v1.RetryPolicy.Immediate
+	(*RetryPolicy_Fixed)(nil),            // 49: quorate.v1.RetryPolicy.Fixed
+	(*RetryPolicy_Linear)(nil),           // 50: quorate.v1.RetryPolicy.Linear
+	(*RetryPolicy_Exponential)(nil),      // 51: quorate.v1.RetryPolicy.Exponential
+	(*RetryPolicy_Explicit)(nil),         // 52: quorate.v1.RetryPolicy.Explicit
+	nil,                                  // 53: quorate.v1.PreviewRemovalResponse.SubscriptionsEntry
+	nil,                                  // 54: quorate.v1.PreviewRemovalResponse.ConsumerGroupsEntry
+	nil,                                  // 55: quorate.v1.TestRouteResponse.DestinationsEntry
+	(*durationpb.Duration)(nil),          // 56: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),        // 57: google.protobuf.Timestamp
+	(Accuracy)(0),                        // 58: quorate.v1.Accuracy
+	(*ReachedLimit)(nil),                 // 59: quorate.v1.ReachedLimit
+	(*Forecast)(nil),                     // 60: quorate.v1.Forecast
+	(*Position)(nil),                     // 61: quorate.v1.Position
+	(*fieldmaskpb.FieldMask)(nil),        // 62: google.protobuf.FieldMask
+	(*PartitionPosition)(nil),            // 63: quorate.v1.PartitionPosition
+	(*Retention)(nil),                    // 64: quorate.v1.Retention
+	(*ReceivedMessage)(nil),              // 65: quorate.v1.ReceivedMessage
 }
 var file_quorate_v1_subscription_proto_depIdxs = []int32{
-	52, // 0: quorate.v1.Subscription.ack_deadline:type_name -> google.protobuf.Duration
+	56, // 0: quorate.v1.Subscription.ack_deadline:type_name -> google.protobuf.Duration
 	11, // 1: quorate.v1.Subscription.retry_policy:type_name -> quorate.v1.RetryPolicy
 	12, // 2: quorate.v1.Subscription.dead_letter_policy:type_name -> quorate.v1.DeadLetterPolicy
-	44, // 3: quorate.v1.Subscription.labels:type_name -> quorate.v1.Subscription.LabelsEntry
+	46, // 3: quorate.v1.Subscription.labels:type_name -> quorate.v1.Subscription.LabelsEntry
 	13, // 4: quorate.v1.Subscription.partition_status:type_name -> quorate.v1.SubscriptionPartitionStatus
 	8,  // 5: quorate.v1.Subscription.route:type_name -> quorate.v1.Route
 	6,  // 6: quorate.v1.Subscription.circuit_breaker:type_name -> quorate.v1.CircuitBreaker
 	7,  // 7: quorate.v1.Subscription.push:type_name -> quorate.v1.PushConfig
-	53, // 8: quorate.v1.Subscription.create_time:type_name -> google.protobuf.Timestamp
-	53, // 9: quorate.v1.Subscription.update_time:type_name -> google.protobuf.Timestamp
-	52, // 10: quorate.v1.CircuitBreaker.probe_interval:type_name -> google.protobuf.Duration
+	57, // 8: quorate.v1.Subscription.create_time:type_name -> google.protobuf.Timestamp
+	57, // 9: quorate.v1.Subscription.update_time:type_name -> google.protobuf.Timestamp
+	56, // 10: quorate.v1.CircuitBreaker.probe_interval:type_name -> google.protobuf.Duration
 	0,  // 11: quorate.v1.PushConfig.format:type_name -> quorate.v1.PushFormat
 	10, // 12: quorate.v1.Route.to:type_name -> quorate.v1.RouteDestination
 	1,  // 13: quorate.v1.Route.strategy:type_name -> quorate.v1.RouteStrategy
-	45, // 14: quorate.v1.Route.set_attributes:type_name -> quorate.v1.Route.SetAttributesEntry
+	47, // 14: quorate.v1.Route.set_attributes:type_name -> quorate.v1.Route.SetAttributesEntry
 	9,  // 15: quorate.v1.Route.skip_unhealthy:type_name -> quorate.v1.SkipUnhealthy
-	52, // 16: quorate.v1.SkipUnhealthy.max_backlog_age:type_name -> google.protobuf.Duration
-	46, // 17: quorate.v1.RetryPolicy.immediate:type_name -> quorate.v1.RetryPolicy.Immediate
-	47, // 18: quorate.v1.RetryPolicy.fixed:type_name -> quorate.v1.RetryPolicy.Fixed
-	48, // 19: quorate.v1.RetryPolicy.linear:type_name -> quorate.v1.RetryPolicy.Linear
-	49, // 20: quorate.v1.RetryPolicy.exponential:type_name -> quorate.v1.RetryPolicy.Exponential
-	50, // 21: quorate.v1.RetryPolicy.explicit:type_name -> quorate.v1.RetryPolicy.Explicit
-	52, // 22: quorate.v1.SubscriptionPartitionStatus.oldest_unacknowledged_age:type_name -> google.protobuf.Duration
+	56, // 16: quorate.v1.SkipUnhealthy.max_backlog_age:type_name -> google.protobuf.Duration
+	48, // 17: quorate.v1.RetryPolicy.immediate:type_name -> quorate.v1.RetryPolicy.Immediate
+	49, // 18: quorate.v1.RetryPolicy.fixed:type_name -> quorate.v1.RetryPolicy.Fixed
+	50, // 19: quorate.v1.RetryPolicy.linear:type_name -> quorate.v1.RetryPolicy.Linear
+	51, // 20: quorate.v1.RetryPolicy.exponential:type_name -> quorate.v1.RetryPolicy.Exponential
+	52, // 21: quorate.v1.RetryPolicy.explicit:type_name -> quorate.v1.RetryPolicy.Explicit
+	56, // 22: quorate.v1.SubscriptionPartitionStatus.oldest_unacknowledged_age:type_name -> google.protobuf.Duration
 	16, // 23: quorate.v1.SubscriptionPartitionStatus.attempts:type_name -> quorate.v1.AttemptsBucket
 	15, // 24: quorate.v1.SubscriptionPartitionStatus.depths:type_name -> quorate.v1.PriorityDepth
 	14, // 25: quorate.v1.SubscriptionPartitionStatus.consumers:type_name -> quorate.v1.Consumer
 	2,  // 26: quorate.v1.SubscriptionPartitionStatus.breaker_state:type_name -> quorate.v1.BreakerState
-	53, // 27: quorate.v1.SubscriptionPartitionStatus.breaker_open_time:type_name -> google.protobuf.Timestamp
-	54, // 28: quorate.v1.SubscriptionPartitionStatus.accuracy:type_name -> quorate.v1.Accuracy
-	55, // 29: quorate.v1.SubscriptionPartitionStatus.reached_limit:type_name -> quorate.v1.ReachedLimit
-	56, // 30: quorate.v1.SubscriptionPartitionStatus.caught_up_in:type_name -> quorate.v1.Forecast
-	56, // 31: quorate.v1.SubscriptionPartitionStatus.loses_messages_in:type_name -> quorate.v1.Forecast
+	57, // 27: quorate.v1.SubscriptionPartitionStatus.breaker_open_time:type_name -> google.protobuf.Timestamp
+	58, // 28: quorate.v1.SubscriptionPartitionStatus.accuracy:type_name -> quorate.v1.Accuracy
+	59, // 29: quorate.v1.SubscriptionPartitionStatus.reached_limit:type_name -> quorate.v1.ReachedLimit
+	60, // 30: quorate.v1.SubscriptionPartitionStatus.caught_up_in:type_name -> quorate.v1.Forecast
+	60, // 31: quorate.v1.SubscriptionPartitionStatus.loses_messages_in:type_name -> quorate.v1.Forecast
 	4,  // 32: quorate.v1.Consumer.kind:type_name -> quorate.v1.ConsumerKind
-	53, // 33: quorate.v1.Consumer.connect_time:type_name -> google.protobuf.Timestamp
+	57, // 33: quorate.v1.Consumer.connect_time:type_name -> google.protobuf.Timestamp
 	3,  // 34: quorate.v1.Consumer.state:type_name -> quorate.v1.ConsumerState
 	5,  // 35: quorate.v1.CreateSubscriptionRequest.subscription:type_name -> quorate.v1.Subscription
-	57, // 36: quorate.v1.CreateSubscriptionRequest.start:type_name -> quorate.v1.Position
+	61, // 36: quorate.v1.CreateSubscriptionRequest.start:type_name -> quorate.v1.Position
 	5,  // 37: quorate.v1.CreateSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
 	5,  // 38: quorate.v1.GetSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
 	5,  // 39: quorate.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorate.v1.Subscription
 	5,  // 40: quorate.v1.UpdateSubscriptionRequest.subscription:type_name -> quorate.v1.Subscription
-	58, // 41: quorate.v1.UpdateSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	62, // 41: quorate.v1.UpdateSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
 	5,  // 42: quorate.v1.UpdateSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
 	5,  // 43: quorate.v1.PauseSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
 	5,  // 44: quorate.v1.ResumeSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
-	57, // 45: quorate.v1.SeekSubscriptionRequest.position:type_name -> quorate.v1.Position
-	59, // 46: quorate.v1.SeekSubscriptionRequest.partitions:type_name -> quorate.v1.PartitionPosition
+	61, // 45: quorate.v1.SeekSubscriptionRequest.position:type_name -> quorate.v1.Position
+	63, // 46: quorate.v1.SeekSubscriptionRequest.partitions:type_name -> quorate.v1.PartitionPosition
 	35, // 47: quorate.v1.SeekSubscriptionResponse.partitions:type_name -> quorate.v1.SeekedPartition
-	60, // 48: quorate.v1.TestFilterResponse.matches:type_name -> quorate.v1.ReceivedMessage
-	40, // 49: quorate.v1.TestFilterResponse.failure:type_name -> quorate.v1.FilterFailure
-	8,  // 50: quorate.v1.TestRouteRequest.route:type_name -> quorate.v1.Route
-	51, // 51: quorate.v1.TestRouteResponse.destinations:type_name -> quorate.v1.TestRouteResponse.DestinationsEntry
-	43, // 52: quorate.v1.TestRouteResponse.samples:type_name -> quorate.v1.RoutedMessage
-	40, // 53: quorate.v1.TestRouteResponse.failure:type_name -> quorate.v1.FilterFailure
-	60, // 54: quorate.v1.RoutedMessage.message:type_name -> quorate.v1.ReceivedMessage
-	52, // 55: quorate.v1.RetryPolicy.Fixed.pause:type_name -> google.protobuf.Duration
-	52, // 56: quorate.v1.RetryPolicy.Linear.first:type_name -> google.protobuf.Duration
-	52, // 57: quorate.v1.RetryPolicy.Linear.step:type_name -> google.protobuf.Duration
-	52, // 58: quorate.v1.RetryPolicy.Linear.maximum:type_name -> google.protobuf.Duration
-	52, // 59: quorate.v1.RetryPolicy.Exponential.minimum:type_name -> google.protobuf.Duration
-	52, // 60: quorate.v1.RetryPolicy.Exponential.maximum:type_name -> google.protobuf.Duration
-	52, // 61: quorate.v1.RetryPolicy.Explicit.pauses:type_name -> google.protobuf.Duration
-	17, // 62: quorate.v1.SubscriptionService.CreateSubscription:input_type -> quorate.v1.CreateSubscriptionRequest
-	19, // 63: quorate.v1.SubscriptionService.GetSubscription:input_type -> quorate.v1.GetSubscriptionRequest
-	21, // 64: quorate.v1.SubscriptionService.ListSubscriptions:input_type -> quorate.v1.ListSubscriptionsRequest
-	23, // 65: quorate.v1.SubscriptionService.UpdateSubscription:input_type -> quorate.v1.UpdateSubscriptionRequest
-	25, // 66: quorate.v1.SubscriptionService.DeleteSubscription:input_type -> quorate.v1.DeleteSubscriptionRequest
-	27, // 67: quorate.v1.SubscriptionService.PauseSubscription:input_type -> quorate.v1.PauseSubscriptionRequest
-	29, // 68: quorate.v1.SubscriptionService.ResumeSubscription:input_type -> quorate.v1.ResumeSubscriptionRequest
-	31, // 69: quorate.v1.SubscriptionService.RedriveDeadLetters:input_type -> quorate.v1.RedriveDeadLettersRequest
-	33, // 70: quorate.v1.SubscriptionService.SeekSubscription:input_type -> quorate.v1.SeekSubscriptionRequest
-	36, // 71: quorate.v1.SubscriptionService.SnapshotSubscription:input_type -> quorate.v1.SnapshotSubscriptionRequest
-	38, // 72: quorate.v1.SubscriptionService.TestFilter:input_type -> quorate.v1.TestFilterRequest
-	41, // 73: quorate.v1.SubscriptionService.TestRoute:input_type -> quorate.v1.TestRouteRequest
-	18, // 74: quorate.v1.SubscriptionService.CreateSubscription:output_type -> quorate.v1.CreateSubscriptionResponse
-	20, // 75: quorate.v1.SubscriptionService.GetSubscription:output_type -> quorate.v1.GetSubscriptionResponse
-	22, // 76: quorate.v1.SubscriptionService.ListSubscriptions:output_type -> quorate.v1.ListSubscriptionsResponse
-	24, // 77: quorate.v1.SubscriptionService.UpdateSubscription:output_type -> quorate.v1.UpdateSubscriptionResponse
-	26, // 78: quorate.v1.SubscriptionService.DeleteSubscription:output_type -> quorate.v1.DeleteSubscriptionResponse
-	28, // 79: quorate.v1.SubscriptionService.PauseSubscription:output_type -> quorate.v1.PauseSubscriptionResponse
-	30, // 80: quorate.v1.SubscriptionService.ResumeSubscription:output_type -> quorate.v1.ResumeSubscriptionResponse
-	32, // 81: quorate.v1.SubscriptionService.RedriveDeadLetters:output_type -> quorate.v1.RedriveDeadLettersResponse
-	34, // 82: quorate.v1.SubscriptionService.SeekSubscription:output_type -> quorate.v1.SeekSubscriptionResponse
-	37, // 83: quorate.v1.SubscriptionService.SnapshotSubscription:output_type -> quorate.v1.SnapshotSubscriptionResponse
-	39, // 84: quorate.v1.SubscriptionService.TestFilter:output_type -> quorate.v1.TestFilterResponse
-	42, // 85: quorate.v1.SubscriptionService.TestRoute:output_type -> quorate.v1.TestRouteResponse
-	74, // [74:86] is the sub-list for method output_type
-	62, // [62:74] is the sub-list for method input_type
-	62, // [62:62] is the sub-list for extension type_name
-	62, // [62:62] is the sub-list for extension extendee
-	0,  // [0:62] is the sub-list for field type_name
+	61, // 48: quorate.v1.PreviewRemovalRequest.before:type_name -> quorate.v1.Position
+	63, // 49: quorate.v1.PreviewRemovalRequest.partitions:type_name -> quorate.v1.PartitionPosition
+	64, // 50: quorate.v1.PreviewRemovalRequest.retention:type_name -> quorate.v1.Retention
+	53, // 51: quorate.v1.PreviewRemovalResponse.subscriptions:type_name -> quorate.v1.PreviewRemovalResponse.SubscriptionsEntry
+	54, // 52: quorate.v1.PreviewRemovalResponse.consumer_groups:type_name -> quorate.v1.PreviewRemovalResponse.ConsumerGroupsEntry
+	65, // 53: quorate.v1.TestFilterResponse.matches:type_name -> quorate.v1.ReceivedMessage
+	42, // 54: quorate.v1.TestFilterResponse.failure:type_name -> quorate.v1.FilterFailure
+	8,  // 55: quorate.v1.TestRouteRequest.route:type_name -> quorate.v1.Route
+	55, // 56: quorate.v1.TestRouteResponse.destinations:type_name -> quorate.v1.TestRouteResponse.DestinationsEntry
+	45, // 57: quorate.v1.TestRouteResponse.samples:type_name -> quorate.v1.RoutedMessage
+	42, // 58: quorate.v1.TestRouteResponse.failure:type_name -> quorate.v1.FilterFailure
+	65, // 59: quorate.v1.RoutedMessage.message:type_name -> quorate.v1.ReceivedMessage
+	56, // 60: quorate.v1.RetryPolicy.Fixed.pause:type_name -> google.protobuf.Duration
+	56, // 61: quorate.v1.RetryPolicy.Linear.first:type_name -> google.protobuf.Duration
+	56, // 62: quorate.v1.RetryPolicy.Linear.step:type_name -> google.protobuf.Duration
+	56, // 63: quorate.v1.RetryPolicy.Linear.maximum:type_name -> google.protobuf.Duration
+	56, // 64: quorate.v1.RetryPolicy.Exponential.minimum:type_name -> google.protobuf.Duration
+	56, // 65: quorate.v1.RetryPolicy.Exponential.maximum:type_name -> google.protobuf.Duration
+	56, // 66: quorate.v1.RetryPolicy.Explicit.pauses:type_name -> google.protobuf.Duration
+	17, // 67: quorate.v1.SubscriptionService.CreateSubscription:input_type -> quorate.v1.CreateSubscriptionRequest
+	19, // 68: quorate.v1.SubscriptionService.GetSubscription:input_type -> quorate.v1.GetSubscriptionRequest
+	21, // 69: quorate.v1.SubscriptionService.ListSubscriptions:input_type -> quorate.v1.ListSubscriptionsRequest
+	23, // 70: quorate.v1.SubscriptionService.UpdateSubscription:input_type -> quorate.v1.UpdateSubscriptionRequest
+	25, // 71: quorate.v1.SubscriptionService.DeleteSubscription:input_type -> quorate.v1.DeleteSubscriptionRequest
+	27, // 72: quorate.v1.SubscriptionService.PauseSubscription:input_type -> quorate.v1.PauseSubscriptionRequest
+	29, // 73: quorate.v1.SubscriptionService.ResumeSubscription:input_type -> quorate.v1.ResumeSubscriptionRequest
+	31, // 74: quorate.v1.SubscriptionService.RedriveDeadLetters:input_type -> quorate.v1.RedriveDeadLettersRequest
+	33, // 75: quorate.v1.SubscriptionService.SeekSubscription:input_type -> quorate.v1.SeekSubscriptionRequest
+	36, // 76: quorate.v1.SubscriptionService.SnapshotSubscription:input_type -> quorate.v1.SnapshotSubscriptionRequest
+	38, // 77: quorate.v1.SubscriptionService.PreviewRemoval:input_type -> quorate.v1.PreviewRemovalRequest
+	40, // 78: quorate.v1.SubscriptionService.TestFilter:input_type -> quorate.v1.TestFilterRequest
+	43, // 79: quorate.v1.SubscriptionService.TestRoute:input_type -> quorate.v1.TestRouteRequest
+	18, // 80: quorate.v1.SubscriptionService.CreateSubscription:output_type -> quorate.v1.CreateSubscriptionResponse
+	20, // 81: quorate.v1.SubscriptionService.GetSubscription:output_type -> quorate.v1.GetSubscriptionResponse
+	22, // 82: quorate.v1.SubscriptionService.ListSubscriptions:output_type -> quorate.v1.ListSubscriptionsResponse
+	24, // 83: quorate.v1.SubscriptionService.UpdateSubscription:output_type -> quorate.v1.UpdateSubscriptionResponse
+	26, // 84: quorate.v1.SubscriptionService.DeleteSubscription:output_type -> quorate.v1.DeleteSubscriptionResponse
+	28, // 85: quorate.v1.SubscriptionService.PauseSubscription:output_type -> quorate.v1.PauseSubscriptionResponse
+	30, // 86: quorate.v1.SubscriptionService.ResumeSubscription:output_type -> quorate.v1.ResumeSubscriptionResponse
+	32, // 87: quorate.v1.SubscriptionService.RedriveDeadLetters:output_type -> quorate.v1.RedriveDeadLettersResponse
+	34, // 88: quorate.v1.SubscriptionService.SeekSubscription:output_type -> quorate.v1.SeekSubscriptionResponse
+	37, // 89: quorate.v1.SubscriptionService.SnapshotSubscription:output_type -> quorate.v1.SnapshotSubscriptionResponse
+	39, // 90: quorate.v1.SubscriptionService.PreviewRemoval:output_type -> quorate.v1.PreviewRemovalResponse
+	41, // 91: quorate.v1.SubscriptionService.TestFilter:output_type -> quorate.v1.TestFilterResponse
+	44, // 92: quorate.v1.SubscriptionService.TestRoute:output_type -> quorate.v1.TestRouteResponse
+	80, // [80:93] is the sub-list for method output_type
+	67, // [67:80] is the sub-list for method input_type
+	67, // [67:67] is the sub-list for extension type_name
+	67, // [67:67] is the sub-list for extension extendee
+	0,  // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_subscription_proto_init() }
@@ -4056,6 +4325,7 @@ func file_quorate_v1_subscription_proto_init() {
 	file_quorate_v1_forecast_proto_init()
 	file_quorate_v1_message_proto_init()
 	file_quorate_v1_reader_proto_init()
+	file_quorate_v1_topic_proto_init()
 	file_quorate_v1_subscription_proto_msgTypes[1].OneofWrappers = []any{}
 	file_quorate_v1_subscription_proto_msgTypes[2].OneofWrappers = []any{}
 	file_quorate_v1_subscription_proto_msgTypes[6].OneofWrappers = []any{
@@ -4068,17 +4338,21 @@ func file_quorate_v1_subscription_proto_init() {
 	file_quorate_v1_subscription_proto_msgTypes[7].OneofWrappers = []any{}
 	file_quorate_v1_subscription_proto_msgTypes[8].OneofWrappers = []any{}
 	file_quorate_v1_subscription_proto_msgTypes[33].OneofWrappers = []any{
+		(*PreviewRemovalRequest_Topic)(nil),
+		(*PreviewRemovalRequest_Subscription)(nil),
+	}
+	file_quorate_v1_subscription_proto_msgTypes[35].OneofWrappers = []any{
 		(*TestFilterRequest_Topic)(nil),
 		(*TestFilterRequest_Subscription)(nil),
 	}
-	file_quorate_v1_subscription_proto_msgTypes[44].OneofWrappers = []any{}
+	file_quorate_v1_subscription_proto_msgTypes[46].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_subscription_proto_rawDesc), len(file_quorate_v1_subscription_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   47,
+			NumMessages:   51,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -29,6 +29,7 @@ const (
 	SubscriptionService_RedriveDeadLetters_FullMethodName   = "/quorate.v1.SubscriptionService/RedriveDeadLetters"
 	SubscriptionService_SeekSubscription_FullMethodName     = "/quorate.v1.SubscriptionService/SeekSubscription"
 	SubscriptionService_SnapshotSubscription_FullMethodName = "/quorate.v1.SubscriptionService/SnapshotSubscription"
+	SubscriptionService_PreviewRemoval_FullMethodName       = "/quorate.v1.SubscriptionService/PreviewRemoval"
 	SubscriptionService_TestFilter_FullMethodName           = "/quorate.v1.SubscriptionService/TestFilter"
 	SubscriptionService_TestRoute_FullMethodName            = "/quorate.v1.SubscriptionService/TestRoute"
 )
@@ -44,24 +45,32 @@ type SubscriptionServiceClient interface {
 	GetSubscription(ctx context.Context, in *GetSubscriptionRequest, opts ...grpc.CallOption) (*GetSubscriptionResponse, error)
 	ListSubscriptions(ctx context.Context, in *ListSubscriptionsRequest, opts ...grpc.CallOption) (*ListSubscriptionsResponse, error)
 	UpdateSubscription(ctx context.Context, in *UpdateSubscriptionRequest, opts ...grpc.CallOption) (*UpdateSubscriptionResponse, error)
+	// WOULD_DROP_MESSAGES: the subscription still owes jobs of a queue that has another subscription, and the request
+	// lacks `force`. A partition that doesn't answer counts as owing.
 	DeleteSubscription(ctx context.Context, in *DeleteSubscriptionRequest, opts ...grpc.CallOption) (*DeleteSubscriptionResponse, error)
 	// Stops deliveries until ResumeSubscription. Subscribers stay connected, and can settle their messages in flight. A
 	// nack or an expired lease costs no attempt meanwhile. Retention goes on. Idempotent.
 	PauseSubscription(ctx context.Context, in *PauseSubscriptionRequest, opts ...grpc.CallOption) (*PauseSubscriptionResponse, error)
 	// Ends a pause. Circuit breakers are closed afterwards. Idempotent.
 	ResumeSubscription(ctx context.Context, in *ResumeSubscriptionRequest, opts ...grpc.CallOption) (*ResumeSubscriptionResponse, error)
-	// Delivers the messages that a subscription has dead-lettered again, to that subscription only. Nothing is published:
-	// each message keeps its id, and its attempts start at 1. The dead letters stay in their topic, and are marked as
-	// redriven. One call does a limited amount of work: repeat it with `next_page_token` until that is empty.
+	// Delivers the messages that a subscription has dead-lettered again, to that subscription only. An original message
+	// keeps its id, and its attempts start at 1. If it is gone, a copy is appended that only this subscription gets. The
+	// dead letters are marked as redriven. One call does a limited amount of work: repeat it with `next_page_token` until
+	// that is empty.
 	RedriveDeadLetters(ctx context.Context, in *RedriveDeadLettersRequest, opts ...grpc.CallOption) (*RedriveDeadLettersResponse, error)
 	// Moves a subscription to a position. In each partition, all messages before the position become settled, and all
 	// later ones unsettled. Attempt counts are reset; pending dead letters are still published. Subscribers stay
 	// connected and continue at the position. Deliveries from before the seek may still arrive, but can no longer be
 	// settled (SEEKED).
+	//
+	// A seek to a time skips nothing that the subscription owes, unless the request has `force`: older messages that
+	// aren't settled stay as they are. Below feature level 7, it fails with WOULD_DROP_MESSAGES if there are any.
 	SeekSubscription(ctx context.Context, in *SeekSubscriptionRequest, opts ...grpc.CallOption) (*SeekSubscriptionResponse, error)
 	// Returns a snapshot of the messages that a subscription has settled, including all acks confirmed before the call.
 	// The caller stores it and passes it to SeekSubscription. A snapshot doesn't delay retention.
 	SnapshotSubscription(ctx context.Context, in *SnapshotSubscriptionRequest, opts ...grpc.CallOption) (*SnapshotSubscriptionResponse, error)
+	// Counts the messages that a deletion, a purge, a seek or a shorter retention would remove now. Changes nothing.
+	PreviewRemoval(ctx context.Context, in *PreviewRemovalRequest, opts ...grpc.CallOption) (*PreviewRemovalResponse, error)
 	// Tries a filter on the newest messages of a topic. Changes nothing.
 	TestFilter(ctx context.Context, in *TestFilterRequest, opts ...grpc.CallOption) (*TestFilterResponse, error)
 	// Tries a route on the newest messages of a topic. Publishes nothing, and the route needn't exist.
@@ -176,6 +185,16 @@ func (c *subscriptionServiceClient) SnapshotSubscription(ctx context.Context, in
 	return out, nil
 }
 
+func (c *subscriptionServiceClient) PreviewRemoval(ctx context.Context, in *PreviewRemovalRequest, opts ...grpc.CallOption) (*PreviewRemovalResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PreviewRemovalResponse)
+	err := c.cc.Invoke(ctx, SubscriptionService_PreviewRemoval_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *subscriptionServiceClient) TestFilter(ctx context.Context, in *TestFilterRequest, opts ...grpc.CallOption) (*TestFilterResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(TestFilterResponse)
@@ -207,24 +226,32 @@ type SubscriptionServiceServer interface {
 	GetSubscription(context.Context, *GetSubscriptionRequest) (*GetSubscriptionResponse, error)
 	ListSubscriptions(context.Context, *ListSubscriptionsRequest) (*ListSubscriptionsResponse, error)
 	UpdateSubscription(context.Context, *UpdateSubscriptionRequest) (*UpdateSubscriptionResponse, error)
+	// WOULD_DROP_MESSAGES: the subscription still owes jobs of a queue that has another subscription, and the request
+	// lacks `force`. A partition that doesn't answer counts as owing.
 	DeleteSubscription(context.Context, *DeleteSubscriptionRequest) (*DeleteSubscriptionResponse, error)
 	// Stops deliveries until ResumeSubscription. Subscribers stay connected, and can settle their messages in flight. A
 	// nack or an expired lease costs no attempt meanwhile. Retention goes on. Idempotent.
 	PauseSubscription(context.Context, *PauseSubscriptionRequest) (*PauseSubscriptionResponse, error)
 	// Ends a pause. Circuit breakers are closed afterwards. Idempotent.
 	ResumeSubscription(context.Context, *ResumeSubscriptionRequest) (*ResumeSubscriptionResponse, error)
-	// Delivers the messages that a subscription has dead-lettered again, to that subscription only. Nothing is published:
-	// each message keeps its id, and its attempts start at 1. The dead letters stay in their topic, and are marked as
-	// redriven. One call does a limited amount of work: repeat it with `next_page_token` until that is empty.
+	// Delivers the messages that a subscription has dead-lettered again, to that subscription only. An original message
+	// keeps its id, and its attempts start at 1. If it is gone, a copy is appended that only this subscription gets. The
+	// dead letters are marked as redriven. One call does a limited amount of work: repeat it with `next_page_token` until
+	// that is empty.
 	RedriveDeadLetters(context.Context, *RedriveDeadLettersRequest) (*RedriveDeadLettersResponse, error)
 	// Moves a subscription to a position. In each partition, all messages before the position become settled, and all
 	// later ones unsettled. Attempt counts are reset; pending dead letters are still published. Subscribers stay
 	// connected and continue at the position. Deliveries from before the seek may still arrive, but can no longer be
 	// settled (SEEKED).
+	//
+	// A seek to a time skips nothing that the subscription owes, unless the request has `force`: older messages that
+	// aren't settled stay as they are. Below feature level 7, it fails with WOULD_DROP_MESSAGES if there are any.
 	SeekSubscription(context.Context, *SeekSubscriptionRequest) (*SeekSubscriptionResponse, error)
 	// Returns a snapshot of the messages that a subscription has settled, including all acks confirmed before the call.
 	// The caller stores it and passes it to SeekSubscription. A snapshot doesn't delay retention.
 	SnapshotSubscription(context.Context, *SnapshotSubscriptionRequest) (*SnapshotSubscriptionResponse, error)
+	// Counts the messages that a deletion, a purge, a seek or a shorter retention would remove now. Changes nothing.
+	PreviewRemoval(context.Context, *PreviewRemovalRequest) (*PreviewRemovalResponse, error)
 	// Tries a filter on the newest messages of a topic. Changes nothing.
 	TestFilter(context.Context, *TestFilterRequest) (*TestFilterResponse, error)
 	// Tries a route on the newest messages of a topic. Publishes nothing, and the route needn't exist.
@@ -268,6 +295,9 @@ func (UnimplementedSubscriptionServiceServer) SeekSubscription(context.Context, 
 }
 func (UnimplementedSubscriptionServiceServer) SnapshotSubscription(context.Context, *SnapshotSubscriptionRequest) (*SnapshotSubscriptionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SnapshotSubscription not implemented")
+}
+func (UnimplementedSubscriptionServiceServer) PreviewRemoval(context.Context, *PreviewRemovalRequest) (*PreviewRemovalResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PreviewRemoval not implemented")
 }
 func (UnimplementedSubscriptionServiceServer) TestFilter(context.Context, *TestFilterRequest) (*TestFilterResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method TestFilter not implemented")
@@ -476,6 +506,24 @@ func _SubscriptionService_SnapshotSubscription_Handler(srv interface{}, ctx cont
 	return interceptor(ctx, in, info, handler)
 }
 
+func _SubscriptionService_PreviewRemoval_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PreviewRemovalRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(SubscriptionServiceServer).PreviewRemoval(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: SubscriptionService_PreviewRemoval_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(SubscriptionServiceServer).PreviewRemoval(ctx, req.(*PreviewRemovalRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _SubscriptionService_TestFilter_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(TestFilterRequest)
 	if err := dec(in); err != nil {
@@ -558,6 +606,10 @@ var SubscriptionService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SnapshotSubscription",
 			Handler:    _SubscriptionService_SnapshotSubscription_Handler,
+		},
+		{
+			MethodName: "PreviewRemoval",
+			Handler:    _SubscriptionService_PreviewRemoval_Handler,
 		},
 		{
 			MethodName: "TestFilter",

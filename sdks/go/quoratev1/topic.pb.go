@@ -65,8 +65,11 @@ type Topic struct {
 	// A queue never removes a message that a subscription needs. It has no limit on age, and at a limit on bytes or
 	// messages a partition refuses publishers with QUEUE_FULL.
 	Queue bool `protobuf:"varint,16,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Removes messages of this age once no subscription needs them, and outside a queue no earlier one either. Without a
-	// subscription, removes nothing. Absent: 1 hour in a queue, and never in another topic.
+	// The kept time: a message is removed at this age, once no subscription has yet to finish it, and outside a queue no
+	// earlier message either. Without a subscription, a topic keeps its messages for at least 7 days. Absent at
+	// creation: 1 hour in a queue, 7 days in a topic that is neither keyed nor compacted and has no `retention.age`, and
+	// otherwise never. An update that writes `retention`, compacts or makes a queue removes a time of exactly 7 days,
+	// unless it names this field.
 	AcknowledgedRetention *durationpb.Duration `protobuf:"bytes,17,opt,name=acknowledged_retention,json=acknowledgedRetention,proto3" json:"acknowledged_retention,omitempty"`
 	// Present: only the last message of each key is kept. A new topic then has no retention limits unless it sets some. A
 	// topic that is keyed and compacted from its creation on is a key-value store.
@@ -81,10 +84,9 @@ type Topic struct {
 	// Present: older messages move to the nodes' `tier.store`, and stay readable at their offsets. Not for keyed or
 	// compacted topics, and messages can't have a priority or a delay. Removing it moves nothing back.
 	LocalRetention *LocalRetention `protobuf:"bytes,22,opt,name=local_retention,json=localRetention,proto3" json:"local_retention,omitempty"`
-	// What a queue does with a job that nobody has handled, and that no subscription takes. Its removal is always
-	// counted. `report`: it is reported, and removed after a day, or after an `acknowledged_retention` below 1 hour.
-	// `keep`: it is reported, stays, and counts towards the limits. `drop`: it is removed like an acknowledged one; in a
-	// dead-letter topic, that ends the reports. Empty: `report`.
+	// What a queue does with a job that nobody has handled, and that no subscription takes. `keep`: the job is reported,
+	// stays, and counts towards the limits. `drop`: it is removed like a handled one, if the queue has a subscription.
+	// Empty and `report` mean `keep`.
 	Unhandled string `protobuf:"bytes,23,opt,name=unhandled,proto3" json:"unhandled,omitempty"`
 	// Output only. The topic has had its number of partitions since this time, or longer.
 	PartitionsTime *timestamppb.Timestamp `protobuf:"bytes,24,opt,name=partitions_time,json=partitionsTime,proto3" json:"partitions_time,omitempty"`
@@ -543,11 +545,11 @@ type CleanupStatus struct {
 	Activity string `protobuf:"bytes,1,opt,name=activity,proto3" json:"activity,omitempty"`
 	// The progress of the activity.
 	Percent uint32 `protobuf:"varint,2,opt,name=percent,proto3" json:"percent,omitempty"`
-	// The reason why a rewrite waits, or a queue's oldest message stays: `subscription`, `snapshot`, `no_subscription`,
-	// `unhandled`, `export`, `transaction`, `replica`, `deduplication`, `lag`, `disk`, `paused`, `turn`, `tier` or
-	// `failure`, whose `why` is the rewrite's last error. Empty: nothing.
+	// The reason why a rewrite waits, or the oldest message stays: `subscription`, `snapshot`, `group`, `coordinator`,
+	// `no_subscription`, `unhandled`, `export`, `transaction`, `replica`, `deduplication`, `lag`, `disk`, `paused`,
+	// `turn`, `tier` or `failure`, whose `why` is the rewrite's last error. Empty: nothing.
 	BlockedBy string `protobuf:"bytes,3,opt,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
-	// The subscription or snapshot, if the caller may see it.
+	// The subscription, snapshot or consumer group, if the caller may see it.
 	Blocker string `protobuf:"bytes,4,opt,name=blocker,proto3" json:"blocker,omitempty"`
 	// `blocked_by` as a clause, without that name.
 	Why string `protobuf:"bytes,5,opt,name=why,proto3" json:"why,omitempty"`
@@ -557,7 +559,7 @@ type CleanupStatus struct {
 	CompactedOffset uint64 `protobuf:"varint,7,opt,name=compacted_offset,json=compactedOffset,proto3" json:"compacted_offset,omitempty"`
 	// The bytes that were appended since then, in a compacted topic.
 	UncompactedBytes uint64 `protobuf:"varint,8,opt,name=uncompacted_bytes,json=uncompactedBytes,proto3" json:"uncompacted_bytes,omitempty"`
-	// With `acknowledged_retention`: no subscription needs an earlier message.
+	// No subscription needs an earlier message. Outside a queue, present only while messages may be due for removal.
 	SettledOffset *uint64 `protobuf:"varint,9,opt,name=settled_offset,json=settledOffset,proto3,oneof" json:"settled_offset,omitempty"`
 	// The partition of a queue refuses publishers.
 	Full bool `protobuf:"varint,10,opt,name=full,proto3" json:"full,omitempty"`
@@ -567,7 +569,7 @@ type CleanupStatus struct {
 	Rewrites uint64 `protobuf:"varint,12,opt,name=rewrites,proto3" json:"rewrites,omitempty"`
 	// Present with `Topic.local_retention`, and while the partition has messages in the tier.
 	Tier *TierStatus `protobuf:"bytes,13,opt,name=tier,proto3" json:"tier,omitempty"`
-	// Present once the partition has, or has removed, a message that nobody has handled.
+	// Present while the partition of a queue keeps jobs that no subscription takes.
 	Unhandled *UnhandledStatus `protobuf:"bytes,14,opt,name=unhandled,proto3" json:"unhandled,omitempty"`
 	// When the message at `settled_offset` is due, if that is in the future.
 	OldestDueTime *timestamppb.Timestamp `protobuf:"bytes,15,opt,name=oldest_due_time,json=oldestDueTime,proto3" json:"oldest_due_time,omitempty"`
@@ -728,24 +730,16 @@ func (x *CleanupStatus) GetHeldBytes() uint64 {
 	return 0
 }
 
-// The jobs of a queue that no subscription takes, or the dead letters that retention removes within a day, and that
-// nobody has acknowledged or redriven.
+// The jobs of a queue that nobody has handled, and that no subscription takes.
 type UnhandledStatus struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Messages uint64                 `protobuf:"varint,1,opt,name=messages,proto3" json:"messages,omitempty"`
 	// The oldest of them.
 	FirstOffset *uint64 `protobuf:"varint,2,opt,name=first_offset,json=firstOffset,proto3,oneof" json:"first_offset,omitempty"`
-	// From when a queue may remove the first of them. Absent with `keep`, and for dead letters.
-	RemovalTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=removal_time,json=removalTime,proto3" json:"removal_time,omitempty"`
-	// How many such messages the partition has ever removed.
-	RemovedMessages uint64 `protobuf:"varint,4,opt,name=removed_messages,json=removedMessages,proto3" json:"removed_messages,omitempty"`
-	// `Diagnose` has a notice: there are such messages, or some were removed in about the last week. False with `drop`.
-	Reported bool `protobuf:"varint,5,opt,name=reported,proto3" json:"reported,omitempty"`
-	// How many of `messages` a deleted subscription has left unfinished, while another consumer handled them. A new
-	// subscription doesn't get these jobs, but a seek does.
-	AbandonedMessages uint64 `protobuf:"varint,6,opt,name=abandoned_messages,json=abandonedMessages,proto3" json:"abandoned_messages,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// `Diagnose` has a notice about them.
+	Reported      bool `protobuf:"varint,5,opt,name=reported,proto3" json:"reported,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UnhandledStatus) Reset() {
@@ -792,32 +786,11 @@ func (x *UnhandledStatus) GetFirstOffset() uint64 {
 	return 0
 }
 
-func (x *UnhandledStatus) GetRemovalTime() *timestamppb.Timestamp {
-	if x != nil {
-		return x.RemovalTime
-	}
-	return nil
-}
-
-func (x *UnhandledStatus) GetRemovedMessages() uint64 {
-	if x != nil {
-		return x.RemovedMessages
-	}
-	return 0
-}
-
 func (x *UnhandledStatus) GetReported() bool {
 	if x != nil {
 		return x.Reported
 	}
 	return false
-}
-
-func (x *UnhandledStatus) GetAbandonedMessages() uint64 {
-	if x != nil {
-		return x.AbandonedMessages
-	}
-	return 0
 }
 
 // Limits beyond which the oldest messages may be removed. An absent field sets no limit.
@@ -1698,15 +1671,12 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"\x0foldest_attempts\x18\x10 \x01(\rR\x0eoldestAttempts\x12\x1d\n" +
 	"\n" +
 	"held_bytes\x18\x11 \x01(\x04R\theldBytesB\x11\n" +
-	"\x0f_settled_offset\"\x9b\x02\n" +
+	"\x0f_settled_offset\"\xc8\x01\n" +
 	"\x0fUnhandledStatus\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12&\n" +
-	"\ffirst_offset\x18\x02 \x01(\x04H\x00R\vfirstOffset\x88\x01\x01\x12=\n" +
-	"\fremoval_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\vremovalTime\x12)\n" +
-	"\x10removed_messages\x18\x04 \x01(\x04R\x0fremovedMessages\x12\x1a\n" +
-	"\breported\x18\x05 \x01(\bR\breported\x12-\n" +
-	"\x12abandoned_messages\x18\x06 \x01(\x04R\x11abandonedMessagesB\x0f\n" +
-	"\r_first_offset\"\x8b\x01\n" +
+	"\ffirst_offset\x18\x02 \x01(\x04H\x00R\vfirstOffset\x88\x01\x01\x12\x1a\n" +
+	"\breported\x18\x05 \x01(\bR\breportedB\x0f\n" +
+	"\r_first_offsetJ\x04\b\x03\x10\x04J\x04\b\x04\x10\x05J\x04\b\x06\x10\aR\fremoval_timeR\x10removed_messagesR\x12abandoned_messages\"\x8b\x01\n" +
 	"\tRetention\x12+\n" +
 	"\x03age\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03age\x12\x19\n" +
 	"\x05bytes\x18\x02 \x01(\x04H\x00R\x05bytes\x88\x01\x01\x12\x1f\n" +
@@ -1841,33 +1811,32 @@ var file_quorate_v1_topic_proto_depIdxs = []int32{
 	2,  // 20: quorate.v1.CleanupStatus.tier:type_name -> quorate.v1.TierStatus
 	5,  // 21: quorate.v1.CleanupStatus.unhandled:type_name -> quorate.v1.UnhandledStatus
 	24, // 22: quorate.v1.CleanupStatus.oldest_due_time:type_name -> google.protobuf.Timestamp
-	24, // 23: quorate.v1.UnhandledStatus.removal_time:type_name -> google.protobuf.Timestamp
-	25, // 24: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
-	4,  // 25: quorate.v1.PartitionStatus.cleanup:type_name -> quorate.v1.CleanupStatus
-	0,  // 26: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
-	0,  // 27: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 28: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
-	0,  // 29: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
-	0,  // 30: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
-	27, // 31: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
-	0,  // 32: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
-	8,  // 33: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
-	10, // 34: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
-	12, // 35: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
-	14, // 36: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
-	16, // 37: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
-	18, // 38: quorate.v1.TopicService.CompactTopic:input_type -> quorate.v1.CompactTopicRequest
-	9,  // 39: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
-	11, // 40: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
-	13, // 41: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
-	15, // 42: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
-	17, // 43: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
-	19, // 44: quorate.v1.TopicService.CompactTopic:output_type -> quorate.v1.CompactTopicResponse
-	39, // [39:45] is the sub-list for method output_type
-	33, // [33:39] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	25, // 23: quorate.v1.Retention.age:type_name -> google.protobuf.Duration
+	4,  // 24: quorate.v1.PartitionStatus.cleanup:type_name -> quorate.v1.CleanupStatus
+	0,  // 25: quorate.v1.CreateTopicRequest.topic:type_name -> quorate.v1.Topic
+	0,  // 26: quorate.v1.CreateTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 27: quorate.v1.GetTopicResponse.topic:type_name -> quorate.v1.Topic
+	0,  // 28: quorate.v1.ListTopicsResponse.topics:type_name -> quorate.v1.Topic
+	0,  // 29: quorate.v1.UpdateTopicRequest.topic:type_name -> quorate.v1.Topic
+	27, // 30: quorate.v1.UpdateTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	0,  // 31: quorate.v1.UpdateTopicResponse.topic:type_name -> quorate.v1.Topic
+	8,  // 32: quorate.v1.TopicService.CreateTopic:input_type -> quorate.v1.CreateTopicRequest
+	10, // 33: quorate.v1.TopicService.GetTopic:input_type -> quorate.v1.GetTopicRequest
+	12, // 34: quorate.v1.TopicService.ListTopics:input_type -> quorate.v1.ListTopicsRequest
+	14, // 35: quorate.v1.TopicService.UpdateTopic:input_type -> quorate.v1.UpdateTopicRequest
+	16, // 36: quorate.v1.TopicService.DeleteTopic:input_type -> quorate.v1.DeleteTopicRequest
+	18, // 37: quorate.v1.TopicService.CompactTopic:input_type -> quorate.v1.CompactTopicRequest
+	9,  // 38: quorate.v1.TopicService.CreateTopic:output_type -> quorate.v1.CreateTopicResponse
+	11, // 39: quorate.v1.TopicService.GetTopic:output_type -> quorate.v1.GetTopicResponse
+	13, // 40: quorate.v1.TopicService.ListTopics:output_type -> quorate.v1.ListTopicsResponse
+	15, // 41: quorate.v1.TopicService.UpdateTopic:output_type -> quorate.v1.UpdateTopicResponse
+	17, // 42: quorate.v1.TopicService.DeleteTopic:output_type -> quorate.v1.DeleteTopicResponse
+	19, // 43: quorate.v1.TopicService.CompactTopic:output_type -> quorate.v1.CompactTopicResponse
+	38, // [38:44] is the sub-list for method output_type
+	32, // [32:38] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_topic_proto_init() }

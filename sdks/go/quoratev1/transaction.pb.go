@@ -172,7 +172,7 @@ type Hold struct {
 	// Time until the first check: at least 1 s, and less than `expire_after`. The pause then doubles, up to an hour.
 	// Absent: 30 s.
 	CheckAfter *durationpb.Duration `protobuf:"bytes,2,opt,name=check_after,json=checkAfter,proto3" json:"check_after,omitempty"`
-	// Time after which the broker discards the half message: 1 s to 24 h. Absent: 24 h.
+	// Time after which the broker discards the half message: 1 s to 24 h. Absent: it stays until it is decided.
 	ExpireAfter   *durationpb.Duration `protobuf:"bytes,3,opt,name=expire_after,json=expireAfter,proto3" json:"expire_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

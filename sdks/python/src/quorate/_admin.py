@@ -378,8 +378,7 @@ class AsyncSubscriptions:
     async def delete(self, name: str, *, force: bool = False) -> None:
         """Deletes a subscription. Its topic keeps the messages.
 
-        Without `force`, it fails with `WOULD_DROP_MESSAGES` if it has a backlog in a queue that has another
-        subscription, or that drops unhandled jobs.
+        Without `force`, it fails with `WOULD_DROP_MESSAGES` if it has a backlog in a queue with another subscription.
         """
         request = v1.DeleteSubscriptionRequest(name=name, force=force, request_id=request_id())
         await self._cluster.call(request, v1.DeleteSubscriptionResponse)

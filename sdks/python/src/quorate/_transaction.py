@@ -72,7 +72,7 @@ class AsyncTransaction:
         """Stores the messages as a half message, durable but invisible, and returns the handle for `client.decide`.
 
         While the decision is overdue, the broker publishes checks to `check_topic`, the first after `check_after`
-        (30 s). It discards the messages after `expire_after` (24 h).
+        (30 s). It keeps the messages until the decision, or discards them after `expire_after` (at most 24 h).
         """
         hold = v1.Hold(
             check_topic=check_topic,

@@ -111,4 +111,5 @@ REASONS = {
     "VALUE_NOT_FOUND": (False, False),
     "VERSION_MISMATCH": (False, False),
     "VERSION_NOT_FOUND": (False, False),
+    "WOULD_DROP_MESSAGES": (False, False),
 }

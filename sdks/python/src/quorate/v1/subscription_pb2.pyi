@@ -14,6 +14,7 @@ from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quorate.v1 import forecast_pb2 as _forecast_pb2
 from quorate.v1 import message_pb2 as _message_pb2
 from quorate.v1 import reader_pb2 as _reader_pb2
+from quorate.v1 import topic_pb2 as _topic_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -616,7 +617,6 @@ class SubscriptionPartitionStatus(_message.Message):
     BREAKER_OPEN_TIME_FIELD_NUMBER: _builtins.int
     LAST_ERROR_FIELD_NUMBER: _builtins.int
     FILTERED_TOTAL_FIELD_NUMBER: _builtins.int
-    FAILED_TOTAL_FIELD_NUMBER: _builtins.int
     EXPIRED_TOTAL_FIELD_NUMBER: _builtins.int
     ACCURACY_FIELD_NUMBER: _builtins.int
     REACHED_LIMIT_FIELD_NUMBER: _builtins.int
@@ -626,6 +626,7 @@ class SubscriptionPartitionStatus(_message.Message):
     CANCELLED_TOTAL_FIELD_NUMBER: _builtins.int
     LOWEST_OWED_OFFSET_FIELD_NUMBER: _builtins.int
     HAS_NATIVE_CONSUMERS_FIELD_NUMBER: _builtins.int
+    FILTER_FAILED_MESSAGE_ID_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     backlog_messages: _builtins.int
     in_flight_messages: _builtins.int
@@ -644,13 +645,13 @@ class SubscriptionPartitionStatus(_message.Message):
     breaker_state: Global___BreakerState.ValueType
     last_error: _builtins.str
     filtered_total: _builtins.int
-    failed_total: _builtins.int
     expired_total: _builtins.int
     accuracy: _forecast_pb2.Accuracy.ValueType
     recently_lost_messages: _builtins.int
     cancelled_total: _builtins.int
     lowest_owed_offset: _builtins.int
     has_native_consumers: _builtins.bool
+    filter_failed_message_id: _builtins.str
     @_builtins.property
     def oldest_unacknowledged_age(self) -> _duration_pb2.Duration: ...
     @_builtins.property
@@ -693,7 +694,6 @@ class SubscriptionPartitionStatus(_message.Message):
         breaker_open_time: _timestamp_pb2.Timestamp | None = ...,
         last_error: _builtins.str = ...,
         filtered_total: _builtins.int = ...,
-        failed_total: _builtins.int = ...,
         expired_total: _builtins.int = ...,
         accuracy: _forecast_pb2.Accuracy.ValueType = ...,
         reached_limit: _forecast_pb2.ReachedLimit | None = ...,
@@ -703,10 +703,11 @@ class SubscriptionPartitionStatus(_message.Message):
         cancelled_total: _builtins.int = ...,
         lowest_owed_offset: _builtins.int | None = ...,
         has_native_consumers: _builtins.bool = ...,
+        filter_failed_message_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "breaker_open_time", b"breaker_open_time", "caught_up_in", b"caught_up_in", "loses_messages_in", b"loses_messages_in", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "position_offset", b"position_offset", "reached_limit", b"reached_limit"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "accuracy", b"accuracy", "acknowledged_total", b"acknowledged_total", "attempts", b"attempts", "backlog_messages", b"backlog_messages", "breaker_open_time", b"breaker_open_time", "breaker_state", b"breaker_state", "cancelled_total", b"cancelled_total", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters_waiting", b"dead_letters_waiting", "delayed_messages", b"delayed_messages", "depths", b"depths", "depths_partial", b"depths_partial", "end_offset", b"end_offset", "expired_total", b"expired_total", "failed_total", b"failed_total", "filtered_total", b"filtered_total", "has_native_consumers", b"has_native_consumers", "in_flight_messages", b"in_flight_messages", "last_error", b"last_error", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "partition", b"partition", "position_offset", b"position_offset", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "subscribers", b"subscribers", "unavailable", b"unavailable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "accuracy", b"accuracy", "acknowledged_total", b"acknowledged_total", "attempts", b"attempts", "backlog_messages", b"backlog_messages", "breaker_open_time", b"breaker_open_time", "breaker_state", b"breaker_state", "cancelled_total", b"cancelled_total", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters_waiting", b"dead_letters_waiting", "delayed_messages", b"delayed_messages", "depths", b"depths", "depths_partial", b"depths_partial", "end_offset", b"end_offset", "expired_total", b"expired_total", "filter_failed_message_id", b"filter_failed_message_id", "filtered_total", b"filtered_total", "has_native_consumers", b"has_native_consumers", "in_flight_messages", b"in_flight_messages", "last_error", b"last_error", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "partition", b"partition", "position_offset", b"position_offset", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "subscribers", b"subscribers", "unavailable", b"unavailable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lowest_owed_offset: _TypeAlias = _typing.Literal["lowest_owed_offset"]  # noqa: Y015
     _WhichOneofArgType__lowest_owed_offset: _TypeAlias = _typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset"]  # noqa: Y015
@@ -1009,17 +1010,20 @@ class DeleteSubscriptionRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     request_id: _builtins.str
+    force: _builtins.bool
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         request_id: _builtins.str = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "name", b"name", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1163,10 +1167,12 @@ class RedriveDeadLettersResponse(_message.Message):
     UNAVAILABLE_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     BACKLOG_FULL_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_REASON_FIELD_NUMBER: _builtins.int
     redriven: _builtins.int
     unavailable: _builtins.int
     next_page_token: _builtins.str
     backlog_full: _builtins.bool
+    unavailable_reason: _builtins.str
     def __init__(
         self,
         *,
@@ -1174,10 +1180,11 @@ class RedriveDeadLettersResponse(_message.Message):
         unavailable: _builtins.int = ...,
         next_page_token: _builtins.str = ...,
         backlog_full: _builtins.bool = ...,
+        unavailable_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_full", b"backlog_full", "next_page_token", b"next_page_token", "redriven", b"redriven", "unavailable", b"unavailable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_full", b"backlog_full", "next_page_token", b"next_page_token", "redriven", b"redriven", "unavailable", b"unavailable", "unavailable_reason", b"unavailable_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1192,9 +1199,11 @@ class SeekSubscriptionRequest(_message.Message):
     PARTITIONS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     request_id: _builtins.str
     snapshot: _builtins.bytes
+    force: _builtins.bool
     @_builtins.property
     def position(self) -> _reader_pb2.Position: ...
     @_builtins.property
@@ -1207,10 +1216,11 @@ class SeekSubscriptionRequest(_message.Message):
         partitions: _abc.Iterable[_reader_pb2.PartitionPosition] | None = ...,
         request_id: _builtins.str = ...,
         snapshot: _builtins.bytes = ...,
+        force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "partitions", b"partitions", "position", b"position", "request_id", b"request_id", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "name", b"name", "partitions", b"partitions", "position", b"position", "request_id", b"request_id", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1295,6 +1305,118 @@ class SnapshotSubscriptionResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SnapshotSubscriptionResponse: _TypeAlias = SnapshotSubscriptionResponse  # noqa: Y015
+
+@_typing.final
+class PreviewRemovalRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    RETENTION_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    subscription: _builtins.str
+    @_builtins.property
+    def before(self) -> _reader_pb2.Position: ...
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedCompositeFieldContainer[_reader_pb2.PartitionPosition]: ...
+    @_builtins.property
+    def retention(self) -> _topic_pb2.Retention: ...
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        subscription: _builtins.str = ...,
+        before: _reader_pb2.Position | None = ...,
+        partitions: _abc.Iterable[_reader_pb2.PartitionPosition] | None = ...,
+        retention: _topic_pb2.Retention | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "retention", b"retention", "subscription", b"subscription", "target", b"target", "topic", b"topic"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "partitions", b"partitions", "retention", b"retention", "subscription", b"subscription", "target", b"target", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_target: _TypeAlias = _typing.Literal["topic", "subscription"]  # noqa: Y015
+    _WhichOneofArgType_target: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_target) -> _WhichOneofReturnType_target | None: ...
+
+Global___PreviewRemovalRequest: _TypeAlias = PreviewRemovalRequest  # noqa: Y015
+
+@_typing.final
+class PreviewRemovalResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class SubscriptionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class ConsumerGroupsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    OWED_MESSAGES_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
+    CONSUMER_GROUPS_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
+    ESTIMATED_FIELD_NUMBER: _builtins.int
+    messages: _builtins.int
+    owed_messages: _builtins.int
+    incomplete: _builtins.bool
+    estimated: _builtins.bool
+    @_builtins.property
+    def subscriptions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    @_builtins.property
+    def consumer_groups(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        messages: _builtins.int = ...,
+        owed_messages: _builtins.int = ...,
+        subscriptions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        consumer_groups: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        incomplete: _builtins.bool = ...,
+        estimated: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer_groups", b"consumer_groups", "estimated", b"estimated", "incomplete", b"incomplete", "messages", b"messages", "owed_messages", b"owed_messages", "subscriptions", b"subscriptions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreviewRemovalResponse: _TypeAlias = PreviewRemovalResponse  # noqa: Y015
 
 @_typing.final
 class TestFilterRequest(_message.Message):

@@ -84,6 +84,11 @@ class SubscriptionServiceStub:
                 request_serializer=quorate_dot_v1_dot_subscription__pb2.SnapshotSubscriptionRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_subscription__pb2.SnapshotSubscriptionResponse.FromString,
                 _registered_method=True)
+        self.PreviewRemoval = channel.unary_unary(
+                '/quorate.v1.SubscriptionService/PreviewRemoval',
+                request_serializer=quorate_dot_v1_dot_subscription__pb2.PreviewRemovalRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_subscription__pb2.PreviewRemovalResponse.FromString,
+                _registered_method=True)
         self.TestFilter = channel.unary_unary(
                 '/quorate.v1.SubscriptionService/TestFilter',
                 request_serializer=quorate_dot_v1_dot_subscription__pb2.TestFilterRequest.SerializeToString,
@@ -159,6 +164,12 @@ class SubscriptionServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PreviewRemoval(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def TestFilter(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -223,6 +234,11 @@ def add_SubscriptionServiceServicer_to_server(servicer, server):
                     servicer.SnapshotSubscription,
                     request_deserializer=quorate_dot_v1_dot_subscription__pb2.SnapshotSubscriptionRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_subscription__pb2.SnapshotSubscriptionResponse.SerializeToString,
+            ),
+            'PreviewRemoval': grpc.unary_unary_rpc_method_handler(
+                    servicer.PreviewRemoval,
+                    request_deserializer=quorate_dot_v1_dot_subscription__pb2.PreviewRemovalRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_subscription__pb2.PreviewRemovalResponse.SerializeToString,
             ),
             'TestFilter': grpc.unary_unary_rpc_method_handler(
                     servicer.TestFilter,
@@ -505,6 +521,33 @@ class SubscriptionService:
             '/quorate.v1.SubscriptionService/SnapshotSubscription',
             quorate_dot_v1_dot_subscription__pb2.SnapshotSubscriptionRequest.SerializeToString,
             quorate_dot_v1_dot_subscription__pb2.SnapshotSubscriptionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreviewRemoval(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorate.v1.SubscriptionService/PreviewRemoval',
+            quorate_dot_v1_dot_subscription__pb2.PreviewRemovalRequest.SerializeToString,
+            quorate_dot_v1_dot_subscription__pb2.PreviewRemovalResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -392,30 +392,20 @@ class UnhandledStatus(_message.Message):
 
     MESSAGES_FIELD_NUMBER: _builtins.int
     FIRST_OFFSET_FIELD_NUMBER: _builtins.int
-    REMOVAL_TIME_FIELD_NUMBER: _builtins.int
-    REMOVED_MESSAGES_FIELD_NUMBER: _builtins.int
     REPORTED_FIELD_NUMBER: _builtins.int
-    ABANDONED_MESSAGES_FIELD_NUMBER: _builtins.int
     messages: _builtins.int
     first_offset: _builtins.int
-    removed_messages: _builtins.int
     reported: _builtins.bool
-    abandoned_messages: _builtins.int
-    @_builtins.property
-    def removal_time(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
         messages: _builtins.int = ...,
         first_offset: _builtins.int | None = ...,
-        removal_time: _timestamp_pb2.Timestamp | None = ...,
-        removed_messages: _builtins.int = ...,
         reported: _builtins.bool = ...,
-        abandoned_messages: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset", "first_offset", b"first_offset", "removal_time", b"removal_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset", "first_offset", b"first_offset"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset", "abandoned_messages", b"abandoned_messages", "first_offset", b"first_offset", "messages", b"messages", "removal_time", b"removal_time", "removed_messages", b"removed_messages", "reported", b"reported"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset", "first_offset", b"first_offset", "messages", b"messages", "reported", b"reported"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__first_offset: _TypeAlias = _typing.Literal["first_offset"]  # noqa: Y015
     _WhichOneofArgType__first_offset: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset"]  # noqa: Y015
