@@ -9,6 +9,8 @@ mod ageing;
 mod backlogs;
 #[path = "simulation/compaction.rs"]
 mod compaction;
+#[path = "simulation/dead_letters.rs"]
+mod dead_letters;
 #[path = "simulation/erasure.rs"]
 mod erasure;
 #[path = "simulation/findings.rs"]

@@ -112,10 +112,8 @@ impl Router {
         start: Offset,
     ) -> PartitionCommand {
         let info = map.subscription_by_id(subscription);
-        if let Some(info) =
-            info.filter(|it| map.starts_at_unhandled(it.topic) || map.recording_topics().any(|id| id == it.topic))
-        {
-            let takes_unhandled = map.takes_unhandled(info);
+        if let Some(info) = info.filter(|info| map.cleanup(info.topic).is_queue) {
+            let takes_unhandled = map.takes_unhandled(info).then(Vec::new);
             return PartitionCommand::BeginRecorded(BeginRecorded { subscription, start, takes_unhandled });
         }
         PartitionCommand::BeginSubscription { subscription, start, counts_removed: true }

@@ -172,7 +172,8 @@ mod tests {
     async fn the_refusal_of_an_unexpected_message_does_not_quote_it() {
         let cluster = Cluster::start().await;
         let outcome = Some(wire::propose_reply::Outcome::Reply("secret".into()));
-        let refused = try_answer(&cluster.group(1), Body::ProposeReply(wire::ProposeReply { outcome })).await;
+        let refused =
+            try_answer(&cluster.group(1), Body::ProposeReply(wire::ProposeReply { outcome, backlog: None })).await;
         assert_eq!(refused, Err("the message is not a request".to_owned()));
     }
 }
