@@ -72,7 +72,7 @@ fn a_usage_error_exits_with_2_and_prints_the_expected_form() {
 fn help_shows_defaults_for_create_but_not_for_update() {
     let user = User::new();
     let help = |noun: &str, verb: &str| user.run(&[noun, verb, "--help"]).ok().text();
-    assert!(help("topic", "create").contains("[default: the cluster's, usually 7d]"));
+    assert!(help("topic", "create").contains("[default: the cluster's, usually none"));
     assert!(help("subscription", "create").contains("[default: 30s]"));
     for noun in ["topic", "subscription"] {
         let update = help(noun, "update");

@@ -144,7 +144,7 @@ pub(crate) fn failed_route(offset: u64, dead_letters: bool) -> PartitionCommand 
 #[test]
 fn excluded_messages_are_counted_once_and_traced() {
     let mut partition = Partition::new();
-    partition.apply(&PartitionCommand::decode(SKIPS_A_FAILURE).unwrap());
+    partition.apply(&PartitionCommand::decode(&SKIPS_A_FAILURE.into()).unwrap());
     partition.exclude(&[Exclusion::Filtered, Exclusion::Filtered, Exclusion::DeadLetter("é".repeat(600))]);
     assert_eq!(partition.excluded(), ExclusionCounters { filtered: 1, failed: 1 });
     assert_eq!(partition.state().tally().dead_lettered, 1);
@@ -155,7 +155,7 @@ fn excluded_messages_are_counted_once_and_traced() {
 #[test]
 fn counts_of_filtered_and_failed_messages_are_in_checkpoints_until_the_subscription_is_deleted() {
     let mut partition = Partition::new();
-    partition.apply(&PartitionCommand::decode(SKIPS_A_FAILURE).unwrap());
+    partition.apply(&PartitionCommand::decode(&SKIPS_A_FAILURE.into()).unwrap());
     partition.exclude(&[const { Exclusion::Filtered }; 3]);
     let checkpoint = partition.machine.checkpoint();
     assert_eq!(PartitionMachine::restore(SOURCE, &checkpoint).as_ref(), Ok(&partition.machine));
@@ -228,7 +228,7 @@ fn a_routes_copies_of_a_batch_are_logged_once_and_rejected_while_the_outbox_is_f
 
 #[test]
 fn commands_that_count_filtered_failed_and_lost_messages_keep_their_encoding_and_need_level_3() {
-    let settled = PartitionCommand::decode(SKIPS_A_FAILURE).unwrap();
+    let settled = PartitionCommand::decode(&SKIPS_A_FAILURE.into()).unwrap();
     let lost = PartitionCommand::Account(Accounting::DeadLetterLost { subscription: SUBSCRIPTION, number: 4 });
     let encoded = [settled, lost, trim(0, 1), failed_route(3, true)].map(|command| command.encode().to_vec());
     assert!(encoded.iter().all(|command| command_level(command) == 3));

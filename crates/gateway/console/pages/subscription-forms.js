@@ -321,7 +321,7 @@ export const pauseOrResume = ({ name, settings: { paused } }) => ({
   title: `${paused ? "Resume" : "Pause"} ${name}`,
   text: paused
     ? "Deliveries continue with the backlog."
-    : "Deliveries stop until you resume. Consumers stay connected, and the backlog grows. Retention limits still apply.",
+    : "Deliveries stop until you resume. Consumers stay connected, and the backlog grows. Limits still apply.",
   submit: paused ? "Resume" : "Pause",
   async run() {
     await request(path`subscriptions/${name}:${paused ? "resume" : "pause"}`, { body: {} });

@@ -109,16 +109,15 @@ function newTopicOf(values) {
 }
 
 /**
- * Without any retention, the request leaves it to the broker's default, which its operator may have changed.
+ * The default kept time is left to the cluster, whose operator may have set a limit on age instead.
  * @param {Record<string, string>} values
  */
 function newPlainTopicOf(values) {
   const settings = settingsOf(values);
-  const { age, bytes, messages } = settings.retention;
   const kept = keptOf(values);
-  if (kept === DEFAULT_KEPT.text && age) return settings;
-  if (kept === DEFAULT_KEPT.text && !values.age && !bytes && !messages) return { ...settings, retention: undefined };
-  return { ...settings, acknowledged_retention: kept };
+  if (kept === DEFAULT_KEPT.text && settings.retention.age) return settings;
+  if (kept !== DEFAULT_KEPT.text || values.age.trim()) return { ...settings, acknowledged_retention: kept };
+  return { ...settings, default_limits: values.bytes.trim() ? ["age"] : ["age", "bytes"] };
 }
 
 /** @returns {Form} */

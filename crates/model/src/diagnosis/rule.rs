@@ -153,7 +153,7 @@ rules! {
     TimeZonesDiffer = "time_zones_differ", Notice, None;
     /// A partition of a queue refuses publishers.
     QueueFull = "queue_full", Critical, Some("QuorateQueueFull");
-    /// A queue has jobs that no subscription takes, or a dead-letter topic has letters that retention soon removes.
+    /// A queue has jobs that no subscription takes.
     MessagesUnhandled = "messages_unhandled", Notice, Some("QuorateMessagesUnhandled");
     /// A scheduled or failing job keeps the acknowledged ones behind it on disk.
     QueueSpaceHeld = "queue_space_held", Notice, None;

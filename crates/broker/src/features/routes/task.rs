@@ -327,6 +327,8 @@ impl RouteWorker {
         let source = self.partition.id;
         let record = self.rule.transform(self.partition.topic.as_str(), source, offset, record)?;
         let mut record = Record { timestamp_ms: now_ms, ..record };
+        // Only a redrive may address a message. A route could forge an address, or return a copy to its topic.
+        record.remove_address();
         // A redrive publishes a dead letter to the topic that its attribute names as the source. A route that changes
         // messages could forge that attribute, so in a closed cluster the attribute is marked as untrusted.
         if record.source_topic().is_some()

@@ -100,8 +100,7 @@ fn provoke(rule: Rule) -> Option<Facts> {
             with(|it| it.cleanups.push(crate::diagnosis::CleanupFacts { is_full: true, ..Default::default() }))
         }
         Rule::MessagesUnhandled => {
-            let unhandled = Some(crate::diagnosis::UnhandledFacts { removed: 1, ..Default::default() });
-            with(|it| it.cleanups.push(crate::diagnosis::CleanupFacts { unhandled, ..Default::default() }))
+            with(|it| it.cleanups.push(crate::diagnosis::CleanupFacts { unhandled: 1, ..Default::default() }))
         }
         Rule::QueueSpaceHeld => {
             with(|it| it.cleanups.push(crate::diagnosis::CleanupFacts { held_bytes: 1, ..Default::default() }))

@@ -302,6 +302,17 @@ pub struct Dispatcher {
     delivered_ms: u64,
 }
 
+/// Empty key queues, in which the keys of a subscription's retries are outstanding.
+fn key_queues_of(state: &SubscriptionState, rules: &DeliverySettings, bounds: DispatchLimits) -> KeyQueues {
+    let mut key_queues = KeyQueues::new(bounds.keys);
+    for (position, retry) in state.retries() {
+        if let Some(key) = retry.key.filter(|_| rules.ordered) {
+            key_queues.mark_outstanding(key, *position, None);
+        }
+    }
+    key_queues
+}
+
 impl Dispatcher {
     /// Creates a dispatcher that will deliver all unsettled messages. Leases are numbered from `first_lease`, which
     /// distinguishes them from those of another dispatcher in the same term.
@@ -312,13 +323,7 @@ impl Dispatcher {
         state: &SubscriptionState,
         first_lease: LeaseId,
     ) -> Self {
-        let mut key_queues = KeyQueues::new(bounds.keys);
-        for (position, retry) in state.retries() {
-            if let Some(key) = retry.key.filter(|_| rules.ordered) {
-                key_queues.mark_outstanding(key, *position, None);
-            }
-        }
-
+        let key_queues = key_queues_of(state, &rules, bounds);
         let mut dispatcher = Self {
             subscription,
             generation: state.generation(),

@@ -35,7 +35,7 @@ impl DispatchLoop {
         for (position, retry) in redriven.ok_or(End::MissedRedrives)? {
             self.dispatcher.redrive(position, retry);
         }
-        self.recheck_redriven();
+        self.recheck_retries();
         Ok(())
     }
 
@@ -57,7 +57,7 @@ impl DispatchLoop {
         self.letters_at.get_or_insert_with(Instant::now);
         self.settle_all_at = None;
         self.cancellers.clear();
-        self.recheck_redriven();
+        self.recheck_retries();
         for (_, pending) in std::mem::take(&mut self.waiters) {
             pending.answer(AckOutcome::Seeked);
         }
