@@ -162,6 +162,10 @@ fn dead_letters_are_listed_shown_and_published_again() {
     assert_eq!(data(&cluster.line("sub waiters --count 3 -o json").ok().objects()), ["one", "two", "three"]);
     assert_eq!(data(&read(&cluster, "tea")), ["one", "two", "three"], "nothing was published");
 
+    // An SDK's batch can't address a message, as a redrive does.
+    cluster.line("pub tea forged -H quorate.redriven_to=tea/other").ok();
+    assert_eq!(data(&cluster.line("sub waiters --count 1 -o json").ok().objects()), ["forged"]);
+
     // A message that was published directly to the dead-letter topic has no subscription to return to.
     cluster.run(&["pub", "dregs", "stray"]).ok();
     cluster.run(&["dlq", "redrive", "dregs"]).fails(1, &["1 message not redriven", "--to"]);

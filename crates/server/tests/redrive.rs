@@ -9,7 +9,7 @@ use tonic::Status;
 
 use crate::leaderless::create_unreplicated;
 use crate::nodes::stream::{Stream, ids, subscribers, texts};
-use crate::nodes::{self, Cluster, TEST_TIMEOUT, create, eventually, message, publish, refusal};
+use crate::nodes::{self, Cluster, TEST_TIMEOUT, create, eventually, message, publish, publish_with_retries, refusal};
 
 /// Creates a subscription of `orders` with dead letters in `dead`.
 pub(crate) async fn subscribe(address: &str, name: &str, more: v1::Subscription) -> Result<v1::Subscription, Status> {
@@ -124,11 +124,11 @@ async fn a_redrive_reaches_only_the_subscription_that_failed_and_only_once() {
     // delivered.
     let singly = v1::RedriveDeadLettersRequest { max_messages: 1, ..Default::default() };
     let (left, right) = tokio::join!(redrive(&two, singly.clone()), redrive(&three, singly));
-    assert_eq!((left.unwrap().1, right.unwrap().1), (1, 1));
-    assert_eq!(redrive(&one, Default::default()).await.unwrap(), (0, 1));
+    assert_eq!((left.unwrap().1, right.unwrap().1), (0, 0));
+    assert_eq!(redrive(&one, Default::default()).await.unwrap(), (0, 0));
     cluster.stop_node(1).await;
-    let again = pull(&two, "billing", 3).await;
-    assert_eq!(Vec::from_iter(texts(&again)), ["late", "long", "urgent"]);
+    let again = pull(&two, "billing", 4).await;
+    assert_eq!(Vec::from_iter(texts(&again)), ["gone", "late", "long", "urgent"]);
     ack(&two, "billing", &again).await;
     await_final_backlogs(&two).await;
     cluster.stop().await;
@@ -150,16 +150,89 @@ async fn publish_seven_orders(address: &str) -> String {
     gone
 }
 
-/// Waits until only the dead letters that weren't redriven are left: the seven of `shipping`, and that of the deleted
-/// message.
+/// Waits until only the seven dead letters of `shipping` are left.
 async fn await_final_backlogs(address: &str) {
-    for (name, expected) in [("billing", 0), ("shipping", 0), ("quorate.redrive.dead", 8)] {
+    // A subscription passes the copy of `gone` when it reads on.
+    publish_with_retries(address, "orders", 1, "last").await;
+    for name in ["billing", "shipping"] {
+        let last = pull(address, name, 1).await;
+        assert_eq!(Vec::from_iter(texts(&last)), ["last"]);
+        ack(address, name, &last).await;
+    }
+    for (name, expected) in [("billing", 0), ("shipping", 0), ("quorate.redrive.dead", 7)] {
         eventually(&format!("{name} has a backlog of {expected}"), async || {
             let status = get(address, name).await.partition_status;
             let backlog: u64 = status.iter().map(|it| it.backlog_messages).sum();
             (backlog == expected && status.iter().all(|it| !it.unavailable)).then_some(())
         })
         .await;
+    }
+}
+
+/// Has `billing` make a dead letter of a message with a key, and removes that message from `orders`.
+async fn lose_original(address: &str, message: v1::Message) {
+    create(address, "dead", 1).await;
+    subscribe(address, "billing", v1::Subscription::default()).await.unwrap();
+    let messages = vec![v1::Message { ordering_key: "key".to_owned(), ..message }];
+    let request = v1::PublishRequest { topic: "orders".to_owned(), partition: None, messages };
+    nodes::publisher(address).await.publish(request).await.unwrap();
+    nack(address, "billing", &pull(address, "billing", 1).await, true).await;
+    dead_letters(address, 1).await;
+    let mut messages = v1::message_service_client::MessageServiceClient::new(nodes::channel(address).await);
+    messages
+        .purge_messages(v1::PurgeMessagesRequest { topic: "orders".to_owned(), ..Default::default() })
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_can_fail_again_and_loses_its_address_when_a_client_publishes_it() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "orders", 1).await;
+    lose_original(&address, v1::Message { priority: 5, ..message("tea") }).await;
+    subscribe(&address, "shipping", v1::Subscription::default()).await.unwrap();
+
+    assert_eq!(redrive(&address, Default::default()).await.unwrap(), (1, 0));
+    let first = pull(&address, "billing", 1).await;
+    let copy = first[0].message.clone().unwrap().message.unwrap();
+    assert_eq!((copy.priority, copy.ordering_key.as_str()), (0, "key"));
+    assert_eq!(copy.attributes, [("quorate.redriven_to".to_owned(), "orders/billing".to_owned())].into());
+
+    // The copy's own dead letter has no address, and its redrive reopens the copy.
+    nack(&address, "billing", &first, true).await;
+    let letter = dead_letters(&address, 2).await.remove(1).message.unwrap();
+    assert!(!letter.attributes.contains_key("quorate.redriven_to"), "{letter:?}");
+    assert_eq!(redrive(&address, Default::default()).await.unwrap(), (1, 0));
+    assert_eq!(pull(&address, "billing", 1).await[0].message, first[0].message);
+
+    // A handler passes the attributes on.
+    let messages = vec![v1::Message { data: "passed on".into(), ordering_key: String::new(), ..copy }];
+    let request = v1::PublishRequest { topic: "orders".to_owned(), partition: None, messages };
+    nodes::publisher(&address).await.publish(request).await.unwrap();
+    assert_eq!(Vec::from_iter(texts(&pull(&address, "shipping", 1).await)), ["passed on"]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_is_refused_before_level_7_and_in_a_compacted_topic_and_its_letter_stays() {
+    let compacted = v1::Topic { compaction: Some(v1::Compaction::default()), ..Default::default() };
+    for (level, topic, reason) in [(6, v1::Topic::default(), "feature level 6"), (7, compacted, "keyed or compacted")] {
+        let mut cluster = Cluster::prepare(1);
+        cluster.start_node_of_level(1, level).await;
+        let address = cluster.place(1).client;
+        nodes::ready(&address).await;
+        let topic = Some(v1::Topic { name: "orders".to_owned(), partitions: Some(1), ..topic });
+        let request = v1::CreateTopicRequest { topic, request_id: String::new() };
+        nodes::topics(&address).await.create_topic(request).await.unwrap();
+        lose_original(&address, message("tea")).await;
+
+        let request = v1::RedriveDeadLettersRequest { name: "billing".to_owned(), ..Default::default() };
+        let response = nodes::subscriptions(&address).await.redrive_dead_letters(request).await.unwrap().into_inner();
+        assert_eq!((response.redriven, response.unavailable), (0, 1));
+        assert!(response.unavailable_reason.contains(reason), "{response:?}");
+        assert_eq!(get(&address, "quorate.redrive.dead").await.partition_status[0].backlog_messages, 1);
+        cluster.stop().await;
     }
 }
 
@@ -285,7 +358,6 @@ async fn a_dead_letter_partition_without_a_leader_does_not_stop_the_redrive_of_a
     })
     .await;
 
-    // The first redrive creates the subscription for the marks, which needs all leaders.
     let request = v1::RedriveDeadLettersRequest { name: "billing".to_owned(), max_messages: 1, ..Default::default() };
     let mut client = nodes::subscriptions(&address).await;
     assert_eq!(client.redrive_dead_letters(request.clone()).await.unwrap().into_inner().redriven, 1);

@@ -70,8 +70,9 @@ fn headers_beyond_the_limits_are_counted() {
         .with_header("long", "v".repeat(1_025))
         .with_header("long binary", vec![0xff; 769])
         .with_header("quorate.null", "true")
+        .with_header("quorate.redriven_to", "payments/billing")
         .with_header("quorate.source_topic", "payments");
-    let expected = [("quorate.claimed_source_topic", "payments"), ("quorate.headers_omitted", "6")];
+    let expected = [("quorate.claimed_source_topic", "payments"), ("quorate.headers_omitted", "7")];
     assert_eq!(view(record).attributes, pairs(&expected));
 
     // Only 85 of these names fit into the list of binary headers.

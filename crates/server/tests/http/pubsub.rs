@@ -177,3 +177,39 @@ async fn a_cycle_of_dead_letter_policies_is_refused_at_a_creation_and_at_an_upda
     }
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_holder_of_dead_letters_is_not_listed_and_keeps_no_deleted_topic() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    let ok = async |method: &str, path: &str, body: Json| {
+        let answer = call(&address, method, path, body).await;
+        assert_eq!(answer.status, 200, "{method} {path}: {}", answer.body);
+        answer.json()
+    };
+    for topic in ["topics/orders", "topics/failed"] {
+        ok("PUT", topic, Json::Null).await;
+    }
+    let policy = json!({"deadLetterTopic": "projects/shop/topics/failed"});
+    ok("PUT", "subscriptions/billing", json!({"topic": "projects/shop/topics/orders", "deadLetterPolicy": policy}))
+        .await;
+    ok("POST", "topics/failed:publish", json!({"messages": [{"data": "aGk="}]})).await;
+    nodes::eventually("the topic gets a holder", async || {
+        let listed =
+            nodes::subscriptions(&address).await.list_subscriptions(v1::ListSubscriptionsRequest::default()).await;
+        (listed.ok()?.into_inner().subscriptions.len() == 2).then_some(())
+    })
+    .await;
+    assert_eq!(ok("GET", "subscriptions", Json::Null).await["subscriptions"].as_array().unwrap().len(), 1);
+    let of_topic = ok("GET", "topics/failed/subscriptions", Json::Null).await;
+    assert!(!of_topic.to_string().contains("redrive"), "{of_topic}");
+
+    ok("DELETE", "subscriptions/billing", Json::Null).await;
+    ok("DELETE", "topics/failed", Json::Null).await;
+    nodes::eventually("the topic is gone", async || {
+        let listed = nodes::topics(&address).await.list_topics(v1::ListTopicsRequest::default()).await;
+        listed.ok()?.into_inner().topics.iter().all(|topic| !topic.name.contains("failed")).then_some(())
+    })
+    .await;
+    cluster.stop().await;
+}
