@@ -3,6 +3,5 @@
 pub(crate) mod append;
 pub(crate) mod convert;
 pub(crate) mod led_partition;
-pub(crate) mod lost_messages;
 pub(crate) mod read;
 pub(crate) mod rules;

@@ -1,8 +1,9 @@
 //! Compares the reported backlogs and ages with the test's own count.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use quorate_client::{Accuracy, Message, Retention, Start, SubscriptionNumbers, SubscriptionSpec};
+use quorate_client::{Accuracy, Message, Retention, Start, SubscriptionNumbers, SubscriptionSpec, TopicSpec};
 use tokio::time::{Instant, sleep};
 
 use super::scenario::{SECOND, Scenario, jobs, simulate};
@@ -146,18 +147,69 @@ fn a_group_has_the_age_of_its_first_uncommitted_record() {
 }
 
 #[test]
-fn scheduled_messages_in_random_order_are_estimated_after_a_seek() {
+fn scheduled_messages_in_random_order_are_counted_after_a_seek_and_as_more_arrive() {
     simulate(10, |it| async move {
         it.queue("later", Retention::default()).await;
         let mut rng = fastrand::Rng::with_seed(70);
         let job = |_| Message::new("").deliver_after(rng.u32(3_600..80_000) * SECOND);
-        it.publish("later", (0..60_000).map(job).collect()).await;
-        it.client.subscriptions().seek("later", Start::Offset(30_000)).await.unwrap();
-        for _ in 0..8 {
-            assert_eq!(it.findings("later").await, []);
-            sleep(5 * SECOND).await;
-        }
-        let (ready, scheduled) = status(&it, "later").await.0.depths[&0];
-        assert!(ready == 0 && scheduled.abs_diff(30_000) < 1_500, "{ready}, {scheduled}");
+        it.publish("later", (0..20_000).map(job).collect()).await;
+        it.client.subscriptions().seek("later", Start::Offset(10_000)).await.unwrap();
+        assert_eq!(exact(&it, "later", 10_000).await.depths[&0], (0, 10_000));
+        assert_eq!(it.findings("later").await, []);
+
+        // So few messages among so many are searched for in the log, and not in the index.
+        let delayed = |seconds: u32| Message::new("").deliver_after(seconds * SECOND);
+        it.publish("later", vec![delayed(5), Message::new(""), delayed(7_200)]).await;
+        assert_eq!(exact(&it, "later", 10_003).await.depths[&0], (1, 10_002));
+        sleep(10 * SECOND).await;
+        assert_eq!(exact(&it, "later", 10_003).await.depths[&0], (2, 10_001));
+        assert_eq!(it.consume("later", 2).await, [20_000, 20_001]);
+        assert_eq!(exact(&it, "later", 10_001).await.depths[&0], (0, 10_001));
+    });
+}
+
+/// Creates the idle subscription `large`. Its filter passes a message without a size, and fails for one whose size is
+/// no number.
+async fn subscribe_to_large(it: &Scenario, topic: &str) {
+    let filter = "int(attributes.size) > 9".to_owned();
+    let spec = SubscriptionSpec { filter, ..SubscriptionSpec::named("large", topic) };
+    it.client.subscriptions().create(spec).await.unwrap();
+}
+
+fn sized(size: &str) -> Message {
+    Message::new("job").attribute("size", size)
+}
+
+#[test]
+fn an_idle_subscription_keeps_exactly_its_backlog_in_a_queue() {
+    simulate(10, |it| async move {
+        let topics = it.client.topics().with_queue(true).with_acknowledged_retention(Some(Duration::ZERO));
+        let retention = Some(Retention { messages: Some(50), ..Retention::default() });
+        topics.create(TopicSpec { retention, ..TopicSpec::named("jobs") }).await.unwrap();
+        it.client.subscriptions().create(SubscriptionSpec::named("workers", "jobs")).await.unwrap();
+        subscribe_to_large(&it, "jobs").await;
+
+        it.publish("jobs", jobs(50)).await;
+        it.consume("workers", 50).await;
+        assert_eq!(exact(&it, "large", 0).await.backlog_messages, 0);
+        it.cleanup_until("jobs", |cleanup| cleanup.settled_offset == Some(50)).await;
+
+        it.publish("jobs", vec![sized("1"), sized("unknown"), sized("10")]).await;
+        it.consume("workers", 3).await;
+        assert_eq!(exact(&it, "large", 2).await.backlog_messages, 2);
+        it.cleanup_until("jobs", |cleanup| cleanup.settled_offset == Some(51) && cleanup.blocker == "large").await;
+    });
+}
+
+#[test]
+fn an_idle_subscription_loses_only_the_messages_that_its_filter_does_not_pass() {
+    simulate(10, |it| async move {
+        let retention = Some(Retention { age: Some(20 * SECOND), ..Retention::default() });
+        it.client.topics().create(TopicSpec { retention, ..TopicSpec::named("events") }).await.unwrap();
+        subscribe_to_large(&it, "events").await;
+        it.publish("events", vec![Message::new("job"), sized("1"), sized("unknown"), sized("10")]).await;
+
+        sleep(40 * SECOND).await;
+        assert_eq!(exact(&it, "large", 0).await.lost_total, 2);
     });
 }

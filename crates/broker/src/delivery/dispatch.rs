@@ -12,17 +12,13 @@
 
 mod activity;
 mod actor;
-mod backlog;
-mod beginning;
 mod decoded;
 mod delivery;
 mod depth;
 mod filtering;
 mod inspection;
-mod lane_blocks;
 mod memory;
 pub(crate) mod metrics;
-mod oldest;
 mod rate;
 mod records;
 pub(crate) mod redrive;
@@ -39,18 +35,21 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
+use quorate_model::partition::OffsetSet;
 use quorate_model::partition::subscription::deliver::{CancelMode, Gauges, Inspection, Return, SessionId, StepAttempt};
-use quorate_model::partition::subscription::{KeyHash, Position};
-use quorate_model::{AckId, GroupId, SubscriptionId, SubscriptionInfo};
+use quorate_model::partition::subscription::{KeyHash, Lost, Position};
+use quorate_model::{AckId, GroupId, Offset, Reply, SubscriptionId, SubscriptionInfo};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 use self::activity::ConsumerStats;
 use self::actor::{Actor, ActorLock};
-use self::backlog::Evaluations;
 use self::siblings::Siblings;
 use self::transfer::{Queue, StoredLeases, Transfers};
+use super::owed::{Owed, OwedByAll, Scans};
+use crate::log::led_partition::LedPartition;
 use crate::platform::error::ApiError;
-use crate::platform::limits::{ACK_IDS_MAX, DISPATCH_COMMANDS};
+use crate::platform::limits::{ACK_IDS_MAX, DISPATCH_COMMANDS, STATUS_TIMEOUT};
 use crate::platform::memory::MemoryPool;
 use crate::platform::partition::Partition;
 use crate::routing::cluster::Cluster;
@@ -59,12 +58,13 @@ use crate::routing::merger::Merger;
 pub(crate) use self::activity::{Connected, ConsumerIdentity, ConsumerKind};
 pub(crate) use self::delivery::content_bytes;
 pub use self::delivery::{AckKind, AckOutcome, Delivery};
+pub(crate) use self::depth::PriorityDepth;
 pub use self::memory::DeliveryMemory;
 pub use self::session::{AckResult, Credit};
 pub(crate) use self::session::{
     AckSink, ConsumerSession, CreditWindow, Event, LeaveMode, PendingAck, PrefetchProgress,
 };
-pub(crate) use self::status::{PartitionStatus, PriorityDepth};
+pub(crate) use self::status::PartitionStatus;
 
 /// This node's dispatch actors, one per subscription and partition.
 pub(crate) struct Dispatch {
@@ -73,12 +73,8 @@ pub(crate) struct Dispatch {
     sessions: Mutex<u64>,
     /// Subscriptions that have had subscribers at this node lately. Each subscriber holds a clone of the value.
     used: Mutex<BTreeMap<SubscriptionId, Arc<()>>>,
-    /// For each subscription and partition, how far its backlog has been searched for the oldest message that has
-    /// neither a priority nor a delay.
-    searched: Mutex<BTreeMap<(GroupId, SubscriptionId), oldest::SearchProgress>>,
-    pub(crate) lane_blocks: lane_blocks::LaneBlocks,
-    /// Filter results for messages that no actor has read yet, used to count backlogs.
-    evaluations: Evaluations,
+    /// Finds the messages that subscriptions owe.
+    pub(crate) scans: Scans,
     decoded: decoded::DecodedBatches,
     /// The state that the actors of a partition share, by Raft group and term.
     siblings: Mutex<BTreeMap<(GroupId, u64), Weak<Siblings>>>,
@@ -211,15 +207,12 @@ impl DispatchCommand {
 
 impl Dispatch {
     pub(crate) fn new(cluster: Arc<Cluster>, runtime: tokio::runtime::Handle) -> Self {
-        let evaluations = Evaluations::new(cluster.draining.clone(), runtime.clone());
         let memory = MemoryPool::new(cluster.reads.bytes_limit);
         Self {
             actors: Mutex::default(),
             sessions: Mutex::default(),
             used: Mutex::default(),
-            searched: Mutex::default(),
-            lane_blocks: lane_blocks::LaneBlocks::default(),
-            evaluations,
+            scans: Scans::new(runtime.clone()),
             decoded: decoded::DecodedBatches::new(cluster.reads.bytes_limit),
             siblings: Mutex::default(),
             transfers: Transfers::default(),
@@ -231,6 +224,30 @@ impl Dispatch {
             cluster,
             runtime,
         }
+    }
+
+    /// See [`Scans::owed_by_all`].
+    pub(crate) async fn owed_by_all(&self, led: &LedPartition<'_>) -> Result<OwedByAll, ApiError> {
+        Ok(self.scans.owed_by_all(led).await)
+    }
+
+    /// What one subscription owes, as far as that is known within [`STATUS_TIMEOUT`].
+    pub(crate) async fn owed_by(&self, led: &LedPartition<'_>, subscription: &SubscriptionInfo) -> Owed {
+        self.scans.owed_by(led, subscription, Instant::now() + STATUS_TIMEOUT).await
+    }
+
+    /// See [`Scans::trim_and_count`].
+    pub(crate) async fn trim_and_count(&self, led: &LedPartition<'_>, to: Offset) -> Result<Reply, ApiError> {
+        self.scans.trim_and_count(led, to).await
+    }
+
+    /// See [`Scans::backlogs_before`].
+    pub(crate) async fn backlogs_before(
+        &self,
+        led: &LedPartition<'_>,
+        to: Offset,
+    ) -> Result<Vec<(Lost, OffsetSet)>, ApiError> {
+        self.scans.backlogs_before(led, to).await
     }
 
     /// Notifies the subscription's actor, if one runs, that a transaction has settled messages.

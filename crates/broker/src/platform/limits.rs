@@ -290,9 +290,6 @@ pub(crate) const PAGE_SIZE_DEFAULT: usize = 100;
 /// Reads of higher-priority lanes before a dispatcher delivers from lower ones: one read per lane.
 pub(crate) const DISPATCH_READS_AT_ONCE: usize = 20;
 
-/// Prioritized or delayed messages that one count of a backlog reads. The next count continues.
-pub(crate) const DEPTH_ROWS: usize = 20_000;
-
 /// The index rows of prioritized or delayed messages that are fetched in one read, while such messages are counted.
 pub(crate) const DEPTH_ROWS_AT_ONCE: usize = 1_000;
 
@@ -400,12 +397,6 @@ pub const READY_POLL: Duration = Duration::from_millis(500);
 
 /// How long a status request waits for filter evaluation. Shorter than the timeout of a node that forwards it.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Filter results that a node caches over all subscriptions, at one bit per message.
-pub(crate) const EVALUATED_MESSAGES: u64 = 100_000_000;
-
-/// Concurrent filter evaluations for status requests. Kept low to leave CPU for other work.
-pub(crate) const EVALUATIONS_AT_ONCE: usize = 1;
 
 /// Refused requests that a node remembers, one for each caller, permission and name.
 pub(crate) const REFUSALS_REMEMBERED: usize = 1_000;

@@ -17,6 +17,9 @@ pub struct Settled {
 }
 
 impl Settled {
+    /// The set without positions.
+    pub const EMPTY: Self = Self { intervals: BTreeMap::new() };
+
     /// Adds an interval. Idempotent.
     pub fn insert(&mut self, places: Range<LanePosition>) {
         let Range { start, mut end } = places;

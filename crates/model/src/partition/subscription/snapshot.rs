@@ -163,15 +163,14 @@ impl Snapshot {
         self.start
     }
 
-    /// The first unsettled position of a lane from `place` on.
-    pub fn first_unsettled(&self, lane: Lane, place: LanePosition) -> LanePosition {
-        self.lanes.get(&lane).map_or(place, |settled| settled.first_unsettled(place))
+    /// The settled positions, by priority lane.
+    pub fn lanes(&self) -> &BTreeMap<Lane, Settled> {
+        &self.lanes
     }
 
-    /// The settled offsets of [`Lane::LOG`], including all offsets before the start.
-    pub fn settled_in_log(&self) -> impl Iterator<Item = Range<Offset>> {
-        let intervals = self.lanes.get(&Lane::LOG).into_iter().flat_map(Settled::intervals);
-        std::iter::once(Offset::ZERO..self.start).chain(intervals.map(|it| it.start.offset..it.end.offset))
+    /// The [skipped](SubscriptionState::skipped) messages.
+    pub fn skipped(&self) -> Option<&Arc<OffsetFilter>> {
+        self.skipped.as_ref()
     }
 
     /// An offset from which on no message is settled. A delayed lane is ordered by time, so its intervals can hold any

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tracing::error;
 
 use super::{TierPass, Unfinished};
+use crate::delivery::owed::Scans;
 use crate::features::tier::engine::Fault;
 use crate::features::tier::engine::status::TierBlocker;
 use crate::platform::error::ApiError;
@@ -176,7 +177,9 @@ impl TierPass<'_> {
         let local_start = self.led.look(PartitionMachine::local_start);
         if led.look(|it| it.deleted().first_kept(it.log_start())) >= local_start {
             if self.log_start() < local_start {
-                Box::pin(led.trim_and_count(local_start)).await.map_err(Unfinished::Interrupted)?;
+                // The removed messages are all deleted, so the count needs no cached verdicts.
+                let scans = Scans::new(tokio::runtime::Handle::current());
+                Box::pin(scans.trim_and_count(led, local_start)).await.map_err(Unfinished::Interrupted)?;
             }
             return self.commit(self.state().version, Manifest::default()).await;
         }

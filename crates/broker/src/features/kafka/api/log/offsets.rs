@@ -9,7 +9,6 @@ use tokio::sync::Semaphore;
 
 use super::{Isolation, LogAdmission, LogRange, NamedLog};
 use crate::log::led_partition::LedPartition;
-use crate::log::lost_messages::counted_trim;
 use crate::platform::error::ApiError;
 use crate::platform::partition::Partition;
 use crate::routing::router::Routing;
@@ -167,12 +166,9 @@ impl Session {
         }
 
         let _trim_lock = self.deadline.limit(group.lock_trims()).await.map_err(|_| ApiError::expired())?;
-        if let Some(led) = LedPartition::of(&self.cluster, &group) {
-            led.begin_subscriptions_before_trim(to).await?;
-        }
-        let lost = match counted_trim(&group, to).await? {
-            Some(PartitionCommand::Account(Accounting::Trim { lost, .. })) => lost,
-            _ => Vec::new(),
+        let lost = match LedPartition::of(&self.cluster, &group) {
+            Some(led) => self.broker.dispatch.scans.count_lost(&led, to).await?.unwrap_or_default(),
+            None => Vec::new(),
         };
         // Another trim may have been applied before the count. The count applies only with the present first offset.
         let from = group.look(PartitionMachine::first_offset).unwrap_or_default().min(to);
