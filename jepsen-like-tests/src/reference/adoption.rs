@@ -116,23 +116,17 @@ pub(super) fn adopt_earlier_removals(model: &mut Model, logs: &BTreeMap<TopicNam
 }
 
 /// Lets each lost total have the value of either order of a step and the removals that were seen just after it. For
-/// example, a message beyond a limit is lost if it is removed before a seek skips it, but not if it is removed later. A
-/// queue's count of removed unhandled jobs depends on that order too.
+/// example, a message beyond a limit is lost if it is removed before a seek skips it, but not if it is removed later.
 ///
 /// `model` has adopted the removals before the step. `followed` has applied only the step.
 pub(super) fn allow_later_removals(model: &mut Model, mut followed: Model) {
-    for (name, topic) in &mut model.topics {
+    for (name, topic) in &model.topics {
         let stored = followed.topics.get(name).into_iter().flat_map(|it| it.messages.keys());
         let removed = Vec::from_iter(stored.filter(|place| !topic.messages.contains_key(place)).copied());
         // If the step protects one of the messages, the removals must have preceded it.
         if removed.is_empty() || followed.adopt_removed(*name, &removed).is_err() {
             continue;
         }
-
-        let other = &followed.topics[name];
-        let most_removed = topic.most_removed_unhandled().max(other.most_removed_unhandled());
-        topic.removed_unhandled = topic.removed_unhandled.min(other.removed_unhandled);
-        topic.maybe_removed_unhandled = most_removed - topic.removed_unhandled;
 
         for subscription in model.subscriptions.values_mut().filter(|it| it.topic == *name) {
             let Some(other) = followed.subscriptions.get(&subscription.name) else { continue };

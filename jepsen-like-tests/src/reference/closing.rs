@@ -12,8 +12,8 @@ use super::operations::{
 };
 use super::run::{AGREEMENT_TIME, NOTICE_TIME, Run};
 
-/// Longer than the longest `acknowledged_minutes`, and than the day for which a queue keeps a reported job.
-const RETENTION_MINUTES: u64 = 1_500;
+/// Longer than the seven days for which a topic keeps its messages by default.
+const RETENTION_MINUTES: u64 = 11_520;
 
 /// The time without a new log entry that shows a cluster at rest. The cleanup's longest pause is ten seconds.
 const QUIET_TIME: Duration = Duration::from_secs(11);
@@ -49,22 +49,22 @@ impl Run {
         self.clean_up().await?;
         self.apply(Step::Erase {}).await?;
 
-        // A queue's record of its jobs must end when the topic is an ordinary one again.
-        for topic in self.topics_with(|topic| topic.settings.is_queue) {
+        // A queue's bitmap of handled jobs must end when the topic is an ordinary one again.
+        for topic in self.topics_with(|topic| topic.settings.is_queue && topic.messages.is_empty()) {
             let change = TopicChange { queue: Some(false), ..TopicChange::default() };
             self.apply(Step::UpdateTopic { topic, change }).await?;
         }
         self.await_rest().await
     }
 
-    /// Deletes all subscriptions, and gives each queue a new one, which must get exactly the unhandled jobs.
+    /// Law 4: deletes all subscriptions, and gives each queue a new one, which must get exactly the unhandled jobs.
     async fn replace_subscriptions_of_queues(&mut self) -> Result<(), Mismatch> {
         let queues = self.topics_with(|topic| topic.settings.is_queue && !topic.messages.is_empty());
         if queues.is_empty() {
             return Ok(());
         }
         for name in Vec::from_iter(self.model.subscriptions.keys().copied()) {
-            self.apply(Step::DeleteSubscription { name }).await?;
+            self.apply(Step::DeleteSubscription { name, force: true }).await?;
         }
         for (topic, name) in queues.into_iter().zip(Name::ALL.iter().copied()) {
             let options = SubscriptionOptions::default();
@@ -75,7 +75,7 @@ impl Run {
         self.apply(Step::Audit {}).await
     }
 
-    /// Lets the short retentions pass, asks for compactions, and waits until the messages are gone.
+    /// Law 7: lets the kept times pass, asks for compactions, and waits until the messages are gone.
     async fn clean_up(&mut self) -> Result<(), Mismatch> {
         self.apply(Step::Advance { minutes: RETENTION_MINUTES }).await?;
         for topic in self.topics_with(|topic| topic.settings.is_compacted) {
@@ -95,7 +95,7 @@ impl Run {
         }
     }
 
-    /// Law 2: without clients, the cluster soon stops appending to its Raft logs. A step that a leader proposes again
+    /// Law 7: without clients, the cluster soon stops appending to its Raft logs. A step that a leader proposes again
     /// and again changes nothing that a client can read, so only this check finds it.
     async fn await_rest(&mut self) -> Result<(), Mismatch> {
         let began = Instant::now();
@@ -163,10 +163,13 @@ impl Run {
         }
     }
 
-    /// Law 2: no running subscription has a backlog left. The next audit shows that the broker agrees.
+    /// Law 7: no running subscription has a backlog left, except where a failed filter blocks it.
+    /// The next audit shows that the broker agrees.
     fn check_nothing_waits(&self) -> Result<(), Mismatch> {
         for subscription in self.model.subscriptions.values().filter(|it| self.model.is_running(it)) {
-            if let Some(place) = self.model.backlog(subscription).first() {
+            if let Some(place) =
+                self.model.backlog(subscription).iter().find(|it| !self.model.is_blocked(subscription, **it))
+            {
                 let detail =
                     format!("{place} is {} in {}", self.model.describe(subscription, *place), subscription.name);
                 return Err(Mismatch::new("a message without an exit", subscription.topic, detail));

@@ -128,7 +128,6 @@ impl Run {
         let Some(subscription) = self.model.subscriptions.get(&name) else { return Ok(None) };
         let mut mismatches = Vec::new();
         compare_subscription(self, subscription, &self.driver.get_subscription(name).await?, &mut mismatches);
-        // A message for which a route's filter fails is in no backlog, so only the total shows its dead letter.
         let figures = ["the backlog", "the count in flight", "the dead-lettered total is too low"];
         let is_progress = |mismatch: &Mismatch| figures.iter().any(|it| mismatch.kind.starts_with(it));
         Ok(mismatches.into_iter().find(|mismatch| is_progress(mismatch) && self.harmless_fault(mismatch).is_none()))
@@ -164,7 +163,7 @@ impl Run {
             );
         }
 
-        // Law 4: a closed cluster names what acts without anybody's rights.
+        // Law 9: a closed cluster names what acts without anybody's rights.
         let schedules =
             model.schedules.iter().filter(|(_, it)| it.owner.is_none()).map(|(name, _)| ("schedule", *name));
         let subscriptions = model.subscriptions.values().filter(|it| it.lacks_owner());
@@ -250,7 +249,7 @@ impl Run {
         Ok(())
     }
 
-    /// Law 4: the result of a restore or a promotion names what will now publish or post in both clusters.
+    /// Law 9: the result of a restore or a promotion names what will now publish or post in both clusters.
     pub(super) fn unnamed_senders(&self, result: &str) -> Vec<Mismatch> {
         let schedules =
             self.model.schedules.iter().filter(|(_, it)| !it.is_paused).map(|(name, _)| ("schedule", *name));

@@ -116,11 +116,12 @@ impl Driver {
             Step::Resume { name } => self.resume(name).await,
             Step::Adopt { name } => self.adopt(name).await,
             Step::Seek { name, to } => self.seek_to_end(name, to).await,
+            Step::SeekToTime { name, minutes_ago, force } => self.seek_to_time(name, minutes_ago, force).await,
             Step::SeekToMessage { name, message } => self.seek_to_message(name, message, model).await,
             Step::Snapshot { name } => self.take_snapshot(name).await,
             Step::SeekToSnapshot { name } => self.seek_to_snapshot(name).await,
             Step::Redrive { name } => self.redrive(name).await,
-            Step::DeleteSubscription { name } => self.delete_subscription(name).await,
+            Step::DeleteSubscription { name, force } => self.delete_subscription(name, force).await,
 
             Step::Publish { .. } | Step::PublishOnce { .. } | Step::Hold { .. } | Step::RunSchedule { .. } => {
                 self.publish_when_there_is_room(step, model, expected).await

@@ -61,11 +61,12 @@ impl Step {
             | Self::Resume { name }
             | Self::Adopt { name }
             | Self::Seek { name, .. }
+            | Self::SeekToTime { name, .. }
             | Self::SeekToMessage { name, .. }
             | Self::Snapshot { name }
             | Self::SeekToSnapshot { name }
             | Self::Redrive { name }
-            | Self::DeleteSubscription { name }
+            | Self::DeleteSubscription { name, .. }
             | Self::Cancel { name, .. }
             | Self::Pull { name, .. }
             | Self::Settle { name, .. } => Some(name),

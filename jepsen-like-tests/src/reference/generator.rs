@@ -181,6 +181,7 @@ fn operation_of(step: Step) -> u64 {
         Step::CreateSubscription { options, .. } => hash_of(&options.start),
         Step::Settle { action, .. } => hash_of(&action),
         Step::Seek { to, .. } => hash_of(&to),
+        Step::SeekToTime { force, .. } | Step::DeleteSubscription { force, .. } => hash_of(&force),
         Step::Copy { method, paused } => hash_of(&(method, paused)),
         _ => 0,
     };

@@ -10,14 +10,22 @@
 //! - When a removable message is removed, because the cleanup works in the background and on whole segments.
 //! - Whether an end is still shown, because the broker is unsure of it after a changed filter or a seek to a snapshot.
 //!
-//! A model of the manual would repeat the manual's mistakes, so five laws outrank the manual:
+//! A model of the manual would repeat the manual's mistakes, so these laws outrank the manual. A subscription *owes* a
+//! message that it hasn't settled, and doesn't pass by its filter.
 //!
-//! 1. Every accepted message is stored, handled, removed on request, or counted. A skip doesn't handle a message.
-//! 2. Every state has an exit, so nothing waits once the consumers have worked off their backlogs.
-//! 3. An added consumer never makes another consumer lose a job uncounted.
-//! 4. Nothing publishes or posts without rights, or in two clusters, unless a command's result, a finding or
+//! 1. A removed message was beyond a limit, or removed on request, or older than the kept time and owed by nobody. In
+//!    the last case, a job was handled, unless its queue drops. Only a queue that is short of space shortens the time.
+//! 2. A backlog is what its subscription owes. Whatever names a subscription as a cause names one that owes something.
+//! 3. Without `force`, a seek to a time and the deletion of a queue's subscription fail, or drop nothing that is owed.
+//! 4. A queue's new subscription gets exactly the unhandled jobs that its filter takes.
+//! 5. A message for which a filter fails is owed, or is a dead letter.
+//! 6. A dead letter stays until it is redriven, acknowledged or purged. At any age, an accepted redrive gives it once
+//!    to its subscription alone.
+//! 7. Every state has an exit. Whatever may go from the start of a log goes, and the logs then fall silent.
+//! 8. Lengthening a retention makes nothing but handled jobs go sooner.
+//! 9. Nothing publishes or posts without rights, or in two clusters, unless a command's result, a finding or
 //!    `lacks_owner` says so.
-//! 5. No operation exceeds a limit or a quota.
+//! 10. No operation exceeds a limit or a quota.
 //!
 //! Where the manual leaves more than those choices open, a rule answers [`Rejection::Unspecified`], and the step is
 //! left out. A rule rejects a step before it changes anything.
@@ -28,6 +36,7 @@ mod copies;
 mod deliveries;
 mod publishing;
 mod removal;
+mod routes;
 mod schedules;
 mod settling;
 mod state;
@@ -48,6 +57,7 @@ use super::sequence::Setup;
 pub(super) const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
+const WEEK_MS: u64 = 7 * DAY_MS;
 
 /// The result of an accepted step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,7 +152,7 @@ impl Model {
 
     /// Applies a step, and returns the answer that the broker must give.
     pub(super) fn apply(&mut self, step: Step) -> Outcome {
-        if self.begins_doubtful_record(step) || self.races_with_arrival(step) {
+        if self.races_with_arrival(step) {
             return Err(Rejection::Unspecified);
         }
         let outcome = self.apply_rule(step);
@@ -153,20 +163,6 @@ impl Model {
             Ok(_) => self.do_background_work(),
         }
         outcome
-    }
-
-    /// Whether a step begins a record of handled messages that depends on ends which the broker may have lost.
-    fn begins_doubtful_record(&self, step: Step) -> bool {
-        if !matches!(step, Step::UpdateTopic { .. } | Step::CreateSubscription { .. } | Step::UpdateSubscription { .. })
-        {
-            return false;
-        }
-        let doubtful = Vec::from_iter(self.topics.keys().copied().filter(|name| self.has_doubtful_end(*name)));
-        if doubtful.is_empty() {
-            return false;
-        }
-        let mut after = self.clone();
-        after.apply_rule(step).is_ok() && doubtful.into_iter().any(|name| after.records_handled(name))
     }
 
     fn apply_rule(&mut self, step: Step) -> Outcome {
@@ -184,11 +180,12 @@ impl Model {
             Step::Resume { name } => self.set_paused(name, false),
             Step::Adopt { name } => self.adopt_subscription(name),
             Step::Seek { name, to } => self.seek_to_end(name, to),
+            Step::SeekToTime { name, minutes_ago, force } => self.seek_to_time(name, minutes_ago, force),
             Step::SeekToMessage { name, message } => self.seek_to_message(name, message),
             Step::Snapshot { name } => self.take_snapshot(name),
             Step::SeekToSnapshot { name } => self.seek_to_snapshot(name),
             Step::Redrive { name } => self.redrive(name),
-            Step::DeleteSubscription { name } => self.delete_subscription(name),
+            Step::DeleteSubscription { name, force } => self.delete_subscription(name, force),
 
             Step::Publish { topic, count, partition, via, options } => {
                 self.publish(topic, count, partition, via, options)
@@ -230,7 +227,6 @@ impl Model {
     /// Lets time pass.
     pub(super) fn advance_to(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        self.discard_overdue_half_messages();
         self.expire_groups();
         self.do_background_work();
     }
@@ -239,7 +235,7 @@ impl Model {
     fn do_background_work(&mut self) {
         self.fire_schedules();
         self.run_routes_and_pushes();
-        self.review_unhandled();
+        self.note_owed();
         self.review_lost_letters();
     }
 
@@ -249,8 +245,7 @@ impl Model {
         let of_messages = contents.flat_map(|content| [content.deliver_at_ms, content.expire_at_ms]).flatten();
         let of_windows = self.topics.values().filter_map(|topic| topic.deduplicates_until_ms);
         let of_schedules = self.schedules.values().map(|schedule| schedule.next_ms);
-        let of_half_messages = self.half_messages.iter().map(|half| half.expire_at_ms);
-        of_messages.chain(of_windows).chain(of_schedules).chain(of_half_messages).chain(self.retry_times_ms())
+        of_messages.chain(of_windows).chain(of_schedules).chain(self.retry_times_ms())
     }
 
     /// Returns a text that occurs nowhere else, and that compression leaves whole. `ahead` skips so many markers.

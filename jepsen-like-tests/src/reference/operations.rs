@@ -76,8 +76,9 @@ names! {
 }
 
 names! {
-    /// A subscription's filter. `is-a` and `is-b` fail for a message without a kind, and the others never fail.
-    Filter: None "none", IsA "is-a", IsB "is-b", HasA "has-a", HasKind "has-kind"
+    /// A subscription's filter. `fails-for-b` takes kind `a`, and fails for kind `b`. Only `has-a` and `has-kind` test
+    /// whether a message has a kind.
+    Filter: None "none", IsA "is-a", IsB "is-b", HasA "has-a", HasKind "has-kind", FailsForB "fails-for-b"
 }
 
 names! {
@@ -207,6 +208,12 @@ pub(super) enum Step {
         name: Name,
         to: LogEnd,
     },
+    SeekToTime {
+        name: Name,
+        minutes_ago: u64,
+        #[serde(default, skip_serializing_if = "Not::not")]
+        force: bool,
+    },
     SeekToMessage {
         name: Name,
         message: usize,
@@ -222,6 +229,8 @@ pub(super) enum Step {
     },
     DeleteSubscription {
         name: Name,
+        #[serde(default, skip_serializing_if = "Not::not")]
+        force: bool,
     },
 
     /// Messages without a key go to `partition`, modulo the number of partitions.

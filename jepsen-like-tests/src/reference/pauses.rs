@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::mismatch::Mismatch;
-use super::model::{Answer, Model, Rejection, TopicSettings};
-use super::operations::{Action, Consumer, Filter, Name, Step, TopicName};
+use super::model::{Model, Rejection, TopicSettings};
+use super::operations::{Action, Consumer, Name, Step};
 use super::run::{NOTICE_TIME, Run};
 
 /// The time between two reads during a pause. Retention closes a segment in one period and removes it in the next, so
@@ -25,50 +25,20 @@ pub(super) struct RetentionState {
     end_offset: Option<u64>,
 }
 
-fn has_handled_message(model: &Model, topic: TopicName) -> bool {
-    model.topics.get(&topic).is_some_and(|topic| topic.messages.values().any(|message| message.is_handled))
-}
-
-fn has_fresh_redrive(model: &Model, topic: TopicName) -> bool {
-    model.subscriptions_of(topic).any(|it| it.entries.keys().any(|place| it.has_fresh_redrive(*place)))
-}
-
-/// Whether a step makes a handled job of a queue unhandled. `before` and `after` are the model's states around it.
-fn reopens_handled_job(step: Step, before: &Model, after: &Model) -> bool {
-    let topics = step.topic(before).and_then(|name| before.topics.get(&name).zip(after.topics.get(&name)));
+/// Whether the removal of a policy makes a handled job of a queue unhandled. A leader reopens the messages of unsent
+/// letters up to a second later. `before` and `after` are the model's states around the step.
+pub(super) fn reopens_handled_job(step: Step, before: &Model, after: &Model) -> bool {
+    let topic = step.topic(before).filter(|_| matches!(step, Step::UpdateSubscription { .. }));
+    let topics = topic.and_then(|name| before.topics.get(&name).zip(after.topics.get(&name)));
     let Some((old, new)) = topics.filter(|(old, _)| old.settings.is_queue) else { return false };
     let mut handled = old.messages.iter().filter(|(_, message)| message.is_handled);
     handled.any(|(place, _)| new.messages.get(place).is_some_and(|message| !message.is_handled))
-}
-
-/// Whether a leader must examine the handled messages after a step, before a further step changes them. `before` and
-/// `after` are the model's states around the step.
-pub(super) fn changes_handled_messages(step: Step, before: &Model, after: &Model) -> bool {
-    match step {
-        Step::DeleteSubscription { .. } => step.topic(before).is_some_and(|topic| {
-            let old = &before.topics[&topic];
-            // The subscription that holds the marks of redrives handles messages too.
-            let has_other = old.has_redrive_marks || after.subscriptions_of(topic).next().is_some();
-            old.settings.is_queue && (has_other || has_handled_message(after, topic))
-        }),
-        // A leader reopens the messages of unsent letters up to a second after the removal of their policy.
-        Step::UpdateSubscription { .. } if reopens_handled_job(step, before, after) => true,
-        _ => after.topics.keys().copied().any(|topic| {
-            let needs_search = has_handled_message(after, topic) || has_fresh_redrive(after, topic);
-            after.records_handled(topic) && !before.records_handled(topic) && needs_search
-        }),
-    }
 }
 
 impl Run {
     /// Brings the broker into a state in which the manual determines the result of the step.
     pub(super) async fn prepare(&mut self, step: Step) -> Result<(), Mismatch> {
         self.await_skips(step).await?;
-        self.await_beginning(step).await?;
-        let topic = step.topic(&self.model);
-        let is_queue = topic.and_then(|topic| self.model.topics.get(&topic)).is_some_and(|it| it.settings.is_queue);
-        let has_handled = |model: &Model| topic.is_some_and(|topic| has_handled_message(model, topic));
-
         match step {
             // A new filter applies only to the messages that the subscription hasn't reached.
             Step::UpdateSubscription { name, change } if change.filter.is_some() => {
@@ -78,14 +48,6 @@ impl Run {
             _ if self.model.races_with_letter(step) => sleep(NOTICE_TIME).await,
             // A removal that is due happens in this time, so the model knows which jobs are left for the route.
             _ if self.model.routes_removable_job(step) => sleep(NOTICE_TIME).await,
-            // Beside an older subscription, a new one gets the jobs that are reported at that moment.
-            Step::CreateSubscription { topic, options, change, .. }
-                if is_queue
-                    && options.start.is_none()
-                    && self.model.is_covered(topic, change.filter.unwrap_or(Filter::None)) =>
-            {
-                sleep(NOTICE_TIME).await;
-            }
             // A move of the leadership ends the leases of a stream or a share group, and delays the expiry of others.
             Step::Pull { name, .. } | Step::Settle { name, action: Action::Abandon, .. }
                 if self.model.setup.nodes > 1 =>
@@ -102,18 +64,6 @@ impl Run {
                 return self.await_retries().await;
             }
             Step::Copy { paused, .. } => return self.prepare_copy(paused).await,
-            // A queue's cleanup must know a subscription, to find the jobs that its deletion abandons.
-            Step::DeleteSubscription { .. }
-                if is_queue && has_handled(&self.model) && !self.overtakes_letters(step) =>
-            {
-                sleep(NOTICE_TIME).await;
-            }
-            // The model counts on a queue's record of its jobs, which the cleanup begins within a second.
-            Step::UpdateTopic { topic, change }
-                if is_queue && change.queue == Some(false) && !self.model.topics[&topic].messages.is_empty() =>
-            {
-                sleep(NOTICE_TIME).await;
-            }
             // A queue notices that it is full within a second.
             _ if self.model.clone().apply(step) == Err(Rejection::Refused("QUEUE_FULL")) => sleep(NOTICE_TIME).await,
             _ => return Ok(()),
@@ -151,29 +101,6 @@ impl Run {
         let has_new_work = removable.iter().any(|(message, state)| self.awaited_removals.get(message) != Some(state));
         self.awaited_removals = removable;
         has_new_work
-    }
-
-    /// Notes when the cleanup will have ended a subscription that `step` has just deleted from a queue.
-    pub(super) fn note_deletion(&mut self, step: Step, topic: Option<TopicName>) {
-        let queue = topic.filter(|topic| self.model.topics.get(topic).is_some_and(|it| it.settings.is_queue));
-        if let (Step::DeleteSubscription { .. }, Some(queue)) = (step, queue) {
-            self.deletions_ended_at.insert(queue, Instant::now() + NOTICE_TIME);
-        }
-    }
-
-    /// The time until which a step must wait for its subscription to begin. A queue's new subscription begins only when
-    /// the cleanup has ended the deleted ones. A pull that expects no message would give up before that, and so would
-    /// not reach the messages that it must skip or end. Any other pull waits for its messages.
-    pub(super) fn delayed_beginning(&self, step: Step) -> Option<Instant> {
-        let ended_at = *self.deletions_ended_at.get(&step.topic(&self.model)?)?;
-        let is_early_pull = matches!(step, Step::Pull { .. }) && Instant::now() < ended_at;
-        (is_early_pull && self.model.clone().apply(step) == Ok(Answer::Delivered(0))).then_some(ended_at)
-    }
-
-    async fn await_beginning(&mut self, step: Step) -> Result<(), Mismatch> {
-        let Some(begun_at) = self.delayed_beginning(step) else { return Ok(()) };
-        sleep_until(begun_at).await;
-        self.catch_up().await
     }
 
     /// Pauses, but goes on reading the logs while messages are awaited. A post names its message only by an id, which

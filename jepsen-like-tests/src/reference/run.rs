@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::adoption::{adopt_late_arrivals, adopt_logs, apply_with_reply};
 use super::driver::{Driver, Reply, simulate};
@@ -19,7 +19,7 @@ use super::known::KnownFaults;
 use super::mismatch::Mismatch;
 use super::model::{Answer, Delivery, MINUTE_MS, Model, Outcome, Place, Rejection, Totals};
 use super::operations::{Consumer, Name, Step, TopicName};
-use super::pauses::{RetentionState, changes_handled_messages};
+use super::pauses::{RetentionState, reopens_handled_job};
 use super::sequence::Sequence;
 use super::unseen::{UNEXPLAINED_OFFSET, adopt_unseen};
 
@@ -80,7 +80,6 @@ pub fn run(sequence: &Sequence, known: &KnownFaults) -> Result<Report, String> {
             new_posts: VecDeque::new(),
             totals: BTreeMap::new(),
             skips_committed_at: Instant::now(),
-            deletions_ended_at: BTreeMap::new(),
             report: Report::default(),
         };
         match run.all_steps(&sequence).await {
@@ -110,8 +109,6 @@ pub(super) struct Run {
     totals: BTreeMap<Name, Totals>,
     /// When the leaders will have committed the latest skips of messages that a filter doesn't match.
     pub(super) skips_committed_at: Instant,
-    /// When the cleanup of each queue will have ended the subscription that was deleted last.
-    pub(super) deletions_ended_at: BTreeMap<TopicName, Instant>,
     report: Report,
 }
 
@@ -210,7 +207,7 @@ impl Run {
             self.events.note_step(step, &self.model);
         }
         let topic = step.topic(&self.model);
-        let needs_pause = expected.is_ok() && changes_handled_messages(step, &self.model, &after);
+        let needs_pause = expected.is_ok() && reopens_handled_job(step, &self.model, &after);
         match step {
             Step::Audit {} => self.audit().await?,
             Step::Erase {} => self.erase().await?,
@@ -218,7 +215,6 @@ impl Run {
             Step::Wait {} => self.await_retries().await?,
             _ => self.call(step, expected).await?,
         }
-        self.note_deletion(step, topic);
         if needs_pause {
             self.sleep_and_read(NOTICE_TIME).await?;
         }
@@ -234,7 +230,7 @@ impl Run {
     pub(super) fn overtakes_letters(&self, step: Step) -> bool {
         let name = match step {
             Step::UpdateSubscription { name, change } if change.attempts.is_some() && change.filter.is_none() => name,
-            Step::DeleteSubscription { name } => name,
+            Step::DeleteSubscription { name, force: true } => name,
             _ => return false,
         };
         self.model.subscriptions.get(&name).is_some_and(|it| !it.unsent_letters.is_empty() && !it.runs_by_itself())
@@ -265,8 +261,7 @@ impl Run {
             let now_ms = self.driver.now_ms();
             let entries = self.model.subscriptions.values().flat_map(|subscription| {
                 self.model.entries_of(subscription).filter(move |(.., content)| {
-                    let fails_when_read =
-                        subscription.has_had_consumer && subscription.filter.evaluate(content).is_none();
+                    let fails_when_read = subscription.has_had_consumer && subscription.verdict(content).is_none();
                     subscription.runs_by_itself() || fails_when_read
                 })
             });
@@ -411,9 +406,6 @@ impl Run {
         self.model.reach_messages(name);
         let pull = Step::Pull { name, count: 1_000 };
         let Ok(Answer::Delivered(count)) = self.model.clone().apply(pull) else { return Ok(()) };
-        if let Some(begun_at) = self.delayed_beginning(pull) {
-            sleep_until(begun_at).await;
-        }
         self.note(format!("the driver pulls and releases {count} messages of {name}"));
         let deliveries = self.driver.pull_and_release(name, count).await?;
         adopt_late_arrivals(&mut self.model, &mut self.driver, name, &deliveries).await?;
@@ -435,7 +427,7 @@ impl Run {
         Ok(has_new_ends)
     }
 
-    /// Notes the totals, and returns whether a message has failed or expired since the last call. After a seek, a
+    /// Notes the totals, and returns whether a message has expired since the last call. After a seek, a
     /// message can end or be skipped again without a change of its state, so only the totals show that.
     fn note_totals(&mut self) -> bool {
         let earlier = std::mem::take(&mut self.totals);
@@ -443,7 +435,7 @@ impl Run {
         for (name, subscription) in &self.model.subscriptions {
             let old = earlier.get(name).copied().unwrap_or_default();
             let new = subscription.totals;
-            has_new_ends |= new.failed > old.failed || new.expired > old.expired;
+            has_new_ends |= new.expired > old.expired;
             if new.unmatched > old.unmatched {
                 self.skips_committed_at = Instant::now() + NOTICE_TIME;
             }
@@ -464,7 +456,7 @@ impl Run {
             if self.model.subscriptions.get(&transition.subscription).is_some_and(|it| it.runs_by_itself()) {
                 self.busy_subscriptions.insert(transition.subscription);
             }
-            ends_in_background |= matches!(transition.to, "skipped after a failure" | "expired");
+            ends_in_background |= transition.to == "expired";
         }
         ends_in_background
     }

@@ -81,13 +81,8 @@ fn compare_sums(
     it.count("the dead-lettered total", totals.dead_lettered, sum(|it| it.dead_lettered_total));
     it.count("the cancelled total", totals.cancelled, sum(|it| it.cancelled_total));
     it.count("the expired total", totals.expired, sum(|it| it.expired_total));
-
-    // A message that was removed before its filter could fail must count as lost instead.
-    let failed: u64 = sum(|it| it.failed_total);
     let lost: u64 = sum(|it| it.lost_total);
-    let least_lost = totals.lost + totals.failed.saturating_sub(failed).min(totals.failed_or_lost);
-    it.within("the failed total", totals.failed - totals.failed_or_lost, totals.failed, failed);
-    it.within("the lost total", least_lost, subscription.most_lost(), lost + not_yet_lost);
+    it.within("the lost total", totals.lost, subscription.most_lost(), lost + not_yet_lost);
 }
 
 fn compare_partition(
@@ -110,6 +105,7 @@ fn compare_partition(
         breaker_state,
         breaker_open_time,
         reached_limit,
+        filter_failed_message_id,
         // `compare_sums` compares these.
         backlog_messages: _,
         in_flight_messages: _,
@@ -119,7 +115,6 @@ fn compare_partition(
         dead_lettered_total: _,
         cancelled_total: _,
         expired_total: _,
-        failed_total: _,
         lost_total: _,
         // The number of filtered messages depends on how far the leader has read ahead.
         filtered_total: _,
@@ -144,6 +139,9 @@ fn compare_partition(
     // No step sets a circuit breaker, or reaches a limit of deliveries.
     it.equal("the state of a breaker", (0, None), (*breaker_state, *breaker_open_time));
     it.equal("the reached limit", &None, reached_limit);
+    // A leader knows of a failed filter only once it has read the message.
+    let has_failure = model.failures(subscription).any(|(place, ..)| place.partition == *partition);
+    it.within("the count of blocking messages", 0, has_failure.into(), (!filter_failed_message_id.is_empty()).into());
     it.count("a subscription's end offset", log.end_offset, *end_offset);
 
     let places = model.backlog(subscription);

@@ -11,7 +11,7 @@ use super::Comparison;
 use crate::reference::driver::{expected_topic, ms_of};
 use crate::reference::mismatch::Mismatch;
 use crate::reference::model::{Message, Model, Place, Topic};
-use crate::reference::operations::{TopicName, Unhandled};
+use crate::reference::operations::TopicName;
 use crate::reference::run::Run;
 
 /// The model's side of one partition.
@@ -47,14 +47,6 @@ pub(super) fn compare_topic(
     for status in shown.partition_status.iter().filter(|status| status.partition < topic.partition_count()) {
         let expected = Expected { model: &run.model, name, topic, partition: status.partition };
         compare_partition(expected, status, &mut whole.of_partition(status.partition));
-    }
-
-    // A topic that is no longer a queue forgets its count some time after its last job is gone.
-    if topic.settings.is_queue {
-        let statuses = shown.partition_status.iter().filter_map(|it| it.cleanup.as_ref()?.unhandled.as_ref());
-        let removed = statuses.map(|status| status.removed_messages).sum();
-        let most = if topic.has_removed_as_log { u64::MAX } else { topic.most_removed_unhandled() };
-        whole.within("the count of removed unhandled jobs", topic.removed_unhandled, most, removed);
     }
 }
 
@@ -149,42 +141,33 @@ fn compare_cleanup(expected: Expected<'_>, shown: &pb::CleanupStatus, it: &mut C
 }
 
 fn compare_unhandled(expected: Expected<'_>, shown: &pb::UnhandledStatus, it: &mut Comparison<'_>) {
-    let pb::UnhandledStatus {
-        messages,
-        abandoned_messages,
-        first_offset,
-        removal_time,
-        reported,
-        // `compare_topic` compares the sum over all partitions.
-        removed_messages: _,
-    } = shown;
-    let jobs = expected.messages().filter(|(_, message)| message.reported_ms.is_some());
+    let pb::UnhandledStatus { messages, first_offset, reported } = shown;
+    let jobs =
+        expected.messages().filter(|(place, message)| expected.model.is_left_over(expected.name, **place, message));
     let offsets = Vec::from_iter(jobs.map(|(place, _)| place.offset));
     it.count("the count of reported jobs", offsets.len() as u64, *messages);
 
     if !offsets.is_empty() && offsets.len() as u64 == *messages {
-        let setting = expected.topic.settings.unhandled;
-        let abandoned =
-            expected.messages().filter(|(_, message)| message.reported_ms.is_some() && message.is_abandoned);
-        it.count("the count of abandoned jobs", abandoned.count() as u64, *abandoned_messages);
         it.equal("the first reported job", offsets.first(), first_offset.as_ref());
-        it.equal("the notice of reported jobs", setting != Unhandled::Drop, *reported);
-        it.equal("the presence of a removal time", setting != Unhandled::Keep, removal_time.is_some());
+        it.equal("the notice of reported jobs", true, *reported);
     }
 }
 
-/// The status names the reason for which a queue keeps its oldest message. A full queue in which unhandled jobs don't
-/// count towards the limit skips those, and names the reason for its oldest owed job.
+/// Law 2: the status names the reason for which a queue keeps its oldest job. A queue that fills up may name the
+/// subscription that owes its oldest owed job instead.
 fn compare_blocker(expected: Expected<'_>, blocked_by: &str, blocker: &str, it: &mut Comparison<'_>) {
-    let Some((mut place, mut message)) = expected.messages().next() else { return };
-    if expected.model.is_full(expected.name, expected.partition)
-        && expected.topic.settings.unhandled != Unhandled::Keep
-        && expected.model.keeper(expected.name, *place, message) == Some("unhandled")
-        && let Some(owed) = expected.oldest_owed()
-    {
-        (place, message) = owed;
+    if blocked_by == "subscription" {
+        let mut named = expected.model.subscriptions_of(expected.name).filter(|it| it.name.to_string() == blocker);
+        let oldest = expected.oldest_owed();
+        if !oldest.is_some_and(|(place, message)| named.any(|it| it.owes(*place, &message.content))) {
+            it.fail("a queue names a subscription that doesn't owe its oldest job", oldest.map(|it| it.0), blocker);
+        }
+        if expected.topic.settings.max_messages.is_some() {
+            return;
+        }
     }
 
+    let Some((place, message)) = expected.messages().next() else { return };
     let reason = match expected.model.keeper(expected.name, *place, message) {
         Some("in a queue without a subscription") => "no_subscription",
         Some("owed") => "subscription",
@@ -192,11 +175,6 @@ fn compare_blocker(expected: Expected<'_>, blocked_by: &str, blocker: &str, it: 
         _ => return,
     };
     it.equal("the reason why a queue keeps its oldest job", reason, blocked_by);
-
-    let mut owing = expected.model.subscriptions_of(expected.name).filter(|it| it.owes(*place, &message.content));
-    if (reason, blocked_by) == ("subscription", "subscription") && !owing.any(|it| it.name.to_string() == blocker) {
-        it.fail("a queue names a subscription that doesn't owe its oldest job", place, blocker);
-    }
 }
 
 /// The status tells whether the oldest owed job is scheduled, or keeps failing.

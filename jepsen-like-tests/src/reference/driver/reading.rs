@@ -53,6 +53,10 @@ fn content_of(message: &pb::Message) -> Content {
         deliver_at_ms: message.deliver_at.map(ms_of),
         expire_at_ms: message.expire_at.map(ms_of),
         letter: letter_of(&message.attributes),
+        redriven_to: message.attributes.get("quorate.redriven_to").and_then(|address| {
+            let (topic, subscription) = address.split_once('/')?;
+            named(TopicName::ALL, topic).zip(named(Name::ALL, subscription))
+        }),
     }
 }
 

@@ -12,10 +12,12 @@ use super::publishing::{message_of, timestamp};
 use super::push::url_of;
 use super::{DONE, Driver, Reply};
 use crate::reference::mismatch::Mismatch;
-use crate::reference::model::{Answer, BACKOFF_MS, Marker, Model, SCHEDULE_INTERVAL_MS, Subscription, TopicSettings};
+use crate::reference::model::{
+    Answer, BACKOFF_MS, MINUTE_MS, Marker, Model, SCHEDULE_INTERVAL_MS, Subscription, TopicSettings,
+};
 use crate::reference::operations::{
     Caller, Consumer, Filter, IntervalStart, LogEnd, MessageOptions, Name, Resource, Role, SubscriptionChange,
-    SubscriptionOptions, TopicChange, TopicName,
+    SubscriptionOptions, TopicChange, TopicName, Unhandled,
 };
 use crate::reference::run::NOTICE_TIME;
 
@@ -52,7 +54,7 @@ pub(crate) fn expected_topic(name: TopicName, settings: TopicSettings, partition
         labels: labels(label),
         keyed: settings.is_keyed,
         queue: settings.is_queue,
-        unhandled: settings.unhandled.to_string(),
+        unhandled: if settings.unhandled == Unhandled::Drop { "drop" } else { "keep" }.to_owned(),
         retention: Some(pb::Retention {
             age: settings.age_ms.map(duration),
             bytes: None,
@@ -86,6 +88,7 @@ fn filter_text(filter: Filter) -> String {
         Filter::IsB => r#"attributes.kind == "b""#,
         Filter::HasA => r#""kind" in attributes && attributes.kind == "a""#,
         Filter::HasKind => r#""kind" in attributes"#,
+        Filter::FailsForB => r#"attributes.kind == "a" || int(attributes.kind) > 0"#,
     };
     text.to_owned()
 }
@@ -148,7 +151,7 @@ impl Driver {
         change: TopicChange,
         model: &Model,
     ) -> Result<Reply, Refusal> {
-        let settings = TopicSettings::initial(is_keyed, change).changed(change);
+        let settings = TopicSettings::initial(is_keyed).changed(change);
         let topic = Some(changed_topic(name, settings, change, &model.next_marker(0)));
         self.done("TopicService/CreateTopic", pb::CreateTopicRequest { topic, ..Default::default() }).await
     }
@@ -159,7 +162,7 @@ impl Driver {
         change: TopicChange,
         model: &Model,
     ) -> Result<Reply, Refusal> {
-        let old = model.topics.get(&name).map_or(TopicSettings::initial(false, change), |topic| topic.settings);
+        let old = model.topics.get(&name).map_or(TopicSettings::initial(false), |topic| topic.settings);
         let topic = pb::Topic {
             labels: BTreeMap::new(),
             ..changed_topic(name, old.changed(change), change, &Marker::default())
@@ -260,6 +263,12 @@ impl Driver {
         self.seek(name, pb::SeekSubscriptionRequest { position: Some(position(end)), ..Default::default() }).await
     }
 
+    pub(super) async fn seek_to_time(&self, name: Name, minutes_ago: u64, force: bool) -> Result<Reply, Refusal> {
+        let time = pb::position::Position::Time(timestamp(self.now_ms() - minutes_ago * MINUTE_MS));
+        let position = Some(pb::Position { position: Some(time) });
+        self.seek(name, pb::SeekSubscriptionRequest { position, force, ..Default::default() }).await
+    }
+
     pub(super) async fn seek_to_message(&self, name: Name, message: usize, model: &Model) -> Result<Reply, Refusal> {
         let partitions = model.place_for(name, message).into_iter().map(|place| {
             let start = pb::Position { position: Some(pb::position::Position::Offset(place.offset)) };
@@ -297,8 +306,8 @@ impl Driver {
         }
     }
 
-    pub(super) async fn delete_subscription(&self, name: Name) -> Result<Reply, Refusal> {
-        let request = pb::DeleteSubscriptionRequest { name: name.to_string(), ..Default::default() };
+    pub(super) async fn delete_subscription(&self, name: Name, force: bool) -> Result<Reply, Refusal> {
+        let request = pb::DeleteSubscriptionRequest { name: name.to_string(), force, ..Default::default() };
         self.done("SubscriptionService/DeleteSubscription", request).await
     }
 

@@ -32,7 +32,13 @@ const OPERATIONS: &[(u32, Operation)] = &[
     (2, |it, model, topic| Some(Step::Snapshot { name: it.subscription(model, topic)? })),
     (4, |it, model, topic| Some(Step::SeekToSnapshot { name: it.subscription(model, topic)? })),
     (10, |it, model, topic| Some(Step::Redrive { name: it.subscription(model, topic)? })),
-    (7, |it, model, topic| Some(Step::DeleteSubscription { name: it.subscription(model, topic)? })),
+    (7, |it, model, topic| {
+        Some(Step::DeleteSubscription { name: it.subscription(model, topic)?, force: it.rng.bool() })
+    }),
+    (3, |it, model, topic| {
+        let name = it.subscription(model, topic)?;
+        Some(Step::SeekToTime { name, minutes_ago: it.pick(&[0, 15, 1_000]), force: it.one_in(3) })
+    }),
     (2, |_, _, topic| Some(Step::PublishOnce { topic })),
     (1, |_, _, topic| Some(Step::Hold { topic })),
     (3, |it, _, _| Some(Step::Decide { publish: it.rng.bool() })),
@@ -158,14 +164,14 @@ impl Drawing {
 
     fn topic_change(&mut self) -> TopicChange {
         let mut change = TopicChange::default();
-        match self.rng.u8(..10) {
-            0..3 => change.queue = Some(!self.one_in(4)),
-            3 => change.partitions = Some(self.rng.u32(1..=3)),
-            4 => change.compact = Some(self.rng.bool()),
-            5 => change.unhandled = Some(self.pick(Unhandled::ALL)),
-            6 => change.max_messages = Some(self.pick(&[0, 2, 4, 8])),
-            7 => change.age_minutes = Some(self.pick(&[0, 1_440])),
-            8 => change.acknowledged_minutes = Some(self.pick(&[0, 10, 1_440])),
+        match self.rng.u8(..8) {
+            0 => change.queue = Some(self.rng.bool()),
+            1 => change.partitions = Some(self.rng.u32(1..=3)),
+            2 => change.compact = Some(self.rng.bool()),
+            3 => change.unhandled = Some(self.pick(Unhandled::ALL)),
+            4 => change.max_messages = Some(self.pick(&[0, 2, 4, 8])),
+            5 => change.age_minutes = Some(self.pick(&[0, 1_440, 14_400])),
+            6 => change.acknowledged_minutes = Some(self.pick(&[0, 10, 1_440])),
             _ => change.tiered = Some(self.rng.bool()),
         }
         change

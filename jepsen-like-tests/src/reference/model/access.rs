@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Answer, ConsumerGroup, DAY_MS, Model, Outcome, Rejection, Sender, Subscription, refuse_if, unspecified_if,
+    Answer, ConsumerGroup, Model, Outcome, Rejection, Sender, Subscription, WEEK_MS, refuse_if, unspecified_if,
 };
 use crate::reference::operations::{Caller, Consumer, Name, Resource, Role, TopicName};
 
@@ -61,7 +61,7 @@ impl Model {
         Ok(Answer::Done)
     }
 
-    /// Law 5: no operation exceeds a quota. `count` is the number of those resources after the operation.
+    /// Law 10: no operation exceeds a quota. `count` is the number of those resources after the operation.
     pub(super) fn check_quota(&self, resource: Resource, count: usize) -> Result<(), Rejection> {
         refuse_if(self.quotas.get(&resource).is_some_and(|limit| count > *limit as usize), "QUOTA_EXCEEDED")
     }
@@ -125,7 +125,7 @@ impl Model {
 
     /// The offsets of a group without members expire after seven days.
     pub(super) fn expire_groups(&mut self) {
-        let expired = self.consumer_groups.extract_if(.., |_, group| group.created_ms + 7 * DAY_MS <= self.now_ms);
+        let expired = self.consumer_groups.extract_if(.., |_, group| group.created_ms + WEEK_MS <= self.now_ms);
         self.used_group_names.extend(expired.map(|(name, _)| name));
     }
 

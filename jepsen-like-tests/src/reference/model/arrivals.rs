@@ -31,15 +31,17 @@ impl Model {
             Step::Publish { topic, .. } | Step::PublishOnce { topic } | Step::SetGroupOffsets { topic, .. } => {
                 Some(topic)
             }
-            // Without a start, the only subscription of a queue gets the job in either order.
+            // Without a start, a queue's subscription gets the job in either order, unless another one handles it.
             Step::CreateSubscription { topic, options, .. }
-                if options.start.is_some() || self.subscriptions_of(topic).next().is_some() =>
+                if options.start.is_some() || self.subscriptions_of(topic).any(Subscription::runs_by_itself) =>
             {
                 Some(topic)
             }
-            Step::Seek { name, .. } => topic_of(name),
+            Step::Seek { name, .. }
+            | Step::SeekToTime { name, .. }
+            | Step::DeleteSubscription { name, force: false } => topic_of(name),
             Step::UpdateSubscription { name, change } if change.filter.is_some() => topic_of(name),
-            Step::Pause { name } | Step::DeleteSubscription { name } => {
+            Step::Pause { name } | Step::DeleteSubscription { name, .. } => {
                 topic_of(name).filter(|_| self.subscriptions.get(&name).is_some_and(Subscription::runs_by_itself))
             }
             Step::Redrive { name } => {
@@ -63,10 +65,11 @@ impl Model {
                 }
                 Step::UpdateTopic { topic, change } => topic == policy.topic && change.tiered.is_some(),
                 Step::UpdateSubscription { name, change } => is_self_running(name) && change.attempts.is_some(),
-                Step::DeleteSubscription { name } => is_self_running(name),
+                Step::DeleteSubscription { name, .. } => is_self_running(name),
                 // A letter doesn't handle a job that is being retried, and these steps begin or end a retry.
                 Step::Settle { name, .. }
                 | Step::Seek { name, .. }
+                | Step::SeekToTime { name, .. }
                 | Step::SeekToMessage { name, .. }
                 | Step::SeekToSnapshot { name } => name == sender.name && sender.has_letter_of_unsettled_message(),
                 Step::Revoke { .. } | Step::SetMode { closed: true } => true,

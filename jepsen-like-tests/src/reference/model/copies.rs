@@ -110,12 +110,8 @@ impl Model {
         }
     }
 
-    /// The format of copies has no abandoned jobs, which become ordinary unhandled ones. It has only one offset for
-    /// the unknown ends of a subscription.
+    /// The format of copies has only one offset for the unknown ends of a subscription.
     fn forget_what_copies_cannot_say(&mut self) {
-        for message in self.topics.values_mut().flat_map(|topic| topic.messages.values_mut()) {
-            message.is_handled &= !std::mem::take(&mut message.is_abandoned);
-        }
         for subscription in self.subscriptions.values_mut() {
             let messages = &self.topics[&subscription.topic].messages;
             for (place, entry) in subscription.entries.iter_mut().filter(|(_, entry)| entry.is_settled()) {
@@ -143,16 +139,11 @@ impl Model {
             StateKind::Retries => self.topics.values_mut().for_each(|topic| topic.deduplicates_until_ms = None),
             StateKind::AuditLog => self.has_been_closed = false,
             StateKind::Nodes => self.setup.nodes = 1,
-            StateKind::Statistics => {
-                for subscription in self.subscriptions.values_mut() {
-                    subscription.totals.failed = 0;
-                    subscription.totals.failed_or_lost = 0;
-                }
-            }
             // A copy without these would show as a mismatch of logs or of stopped subscriptions.
             StateKind::Deletions | StateKind::Gaps | StateKind::Owners => {}
             // The model has no such state.
-            StateKind::Catalog
+            StateKind::Statistics
+            | StateKind::Catalog
             | StateKind::Blobs
             | StateKind::Authority
             | StateKind::KafkaSessions

@@ -1,11 +1,11 @@
 //! The rules of delivery: which messages a consumer gets, and how each delivery ends.
 
 use super::{
-    Answer, Content, Entry, LetterAttributes, Marker, Model, Outcome, Place, Sender, Skip, State, Subscription, Topic,
+    Answer, Content, Entry, LetterAttributes, Marker, Model, Outcome, Place, Skip, State, Subscription, Topic,
     refuse_if, unspecified_if,
 };
 use crate::reference::mismatch::Mismatch;
-use crate::reference::operations::{Consumer, Filter, Kind, Name, Step, TopicName};
+use crate::reference::operations::{Consumer, Filter, Kind, Name};
 
 /// A message that a consumer has received. A protocol that doesn't show a field leaves it `None`.
 #[derive(Clone, Debug)]
@@ -16,58 +16,57 @@ pub(crate) struct Delivery {
     pub(crate) last_error: Option<Option<Marker>>,
 }
 
-impl Filter {
-    /// Whether a message matches. `None`: the evaluation fails.
-    pub(crate) fn evaluate(self, content: &Content) -> Option<bool> {
-        match self {
-            Self::None => Some(true),
-            Self::IsA => Some(content.kind? == Kind::A),
-            Self::IsB => Some(content.kind? == Kind::B),
-            Self::HasA => Some(content.kind == Some(Kind::A)),
-            Self::HasKind => Some(content.kind.is_some()),
-        }
-    }
-}
-
 impl Topic {
     pub(super) fn mark_handled(&mut self, place: Place) {
         if let Some(message) = self.messages.get_mut(&place) {
             message.is_handled = true;
-            message.is_abandoned = false;
         }
     }
 }
 
 impl Subscription {
-    /// The filter's result for an unsettled message. A message that was attempted before is delivered regardless.
+    /// Whether the subscription takes a message. `None`: its filter fails. A missing attribute is a failure only in a
+    /// route with a policy.
+    pub(crate) fn verdict(&self, content: &Content) -> Option<bool> {
+        // Law 6: the copy of a redrive is for one subscription. As for a reopened message, only a route filters it.
+        match content.redriven_to.filter(|(topic, _)| *topic == self.topic) {
+            Some((_, name)) if name != self.name => return Some(false),
+            Some(_) if self.route.is_none() => return Some(true),
+            _ => {}
+        }
+        match (self.filter, content.kind) {
+            (Filter::None, _) => Some(true),
+            (Filter::HasKind, kind) => Some(kind.is_some()),
+            (Filter::HasA, kind) => Some(kind == Some(Kind::A)),
+            (_, None) => (self.route.is_none() || self.dead_letters.is_none()).then_some(false),
+            (Filter::IsA, Some(kind)) => Some(kind == Kind::A),
+            (Filter::IsB, Some(kind)) => Some(kind == Kind::B),
+            (Filter::FailsForB, Some(kind)) => (kind == Kind::A).then_some(true),
+        }
+    }
+
+    /// The verdict for an unsettled message. A message that was attempted before is delivered regardless.
     pub(super) fn takes(&self, entry: &Entry, content: &Content) -> Option<bool> {
         let was_attempted = entry.state == State::Held || entry.failed_attempts > 0;
         let is_exempt = was_attempted || (entry.is_redriven && self.route.is_none());
-        if is_exempt { Some(true) } else { self.filter.evaluate(content) }
+        if is_exempt { Some(true) } else { self.verdict(content) }
     }
 
-    /// Whether the subscription still has to process a message, or to publish its dead letter. A message for which
-    /// the filter fails is owed until a consumer reaches it.
+    /// Laws 2 and 5: a backlog has the unsettled messages that the filter doesn't pass. Without a filter, nothing reads
+    /// a message before its turn, so the copy of another subscription's redrive counts until then.
+    pub(super) fn is_in_backlog(&self, entry: &Entry, content: &Content) -> bool {
+        !entry.is_settled() && (self.filter == Filter::None || self.takes(entry, content) != Some(false))
+    }
+
+    /// Whether the subscription still has to process a message, or to publish its dead letter.
     pub(crate) fn owes(&self, place: Place, content: &Content) -> bool {
-        let is_open = |entry: &Entry| !entry.is_settled() && self.takes(entry, content) != Some(false);
-        self.entries.get(&place).is_some_and(is_open) || self.unsent_letters.iter().any(|it| it.place == place)
+        self.entries.get(&place).is_some_and(|entry| self.is_in_backlog(entry, content))
+            || self.unsent_letters.iter().any(|letter| letter.place == place)
     }
 
     /// Whether the broker may have lost a message's end.
     pub(super) fn may_hide_end(&self, entry: &Entry) -> bool {
         entry.is_end_uncertain || (entry.state == State::Done && self.has_changed_filter)
-    }
-
-    /// Whether the subscription has acknowledged, expired or cancelled a message, or has published its dead letter.
-    pub(super) fn has_handled(&self, place: Place, content: &Content) -> bool {
-        let state = self.entries.get(&place).map(|entry| entry.state);
-        matches!(state, Some(State::Done | State::Dead | State::Expired | State::Cancelled))
-            && !self.owes(place, content)
-    }
-
-    /// Whether a message has neither ended nor failed since a redrive, or the removal of a policy, has reopened it.
-    pub(crate) fn has_fresh_redrive(&self, place: Place) -> bool {
-        self.entries.get(&place).is_some_and(|it| it.is_redriven && !it.is_settled() && it.failed_attempts == 0)
     }
 
     /// The failed attempts of a message while it is unsettled, and those of its unsent dead letters, which outlast a
@@ -108,7 +107,6 @@ impl Subscription {
         if let Some(message) = topic.messages.get_mut(&place) {
             message.first_failed_ms.get_or_insert(now_ms);
             message.failed_ms = self.first_used_ms;
-            message.has_failed_in_queue = topic.settings.is_queue;
         }
     }
 
@@ -116,7 +114,6 @@ impl Subscription {
     pub(super) fn skip(&mut self, place: Place, reason: Skip) {
         self.entries.insert(place, Entry::new(State::Skipped(reason)));
         self.totals.unmatched += u64::from(reason == Skip::Filter);
-        self.totals.failed += u64::from(reason == Skip::Failed);
     }
 
     /// Ends a message as done, expired or cancelled, each of which handles it.
@@ -149,13 +146,10 @@ impl Model {
         Some((subscription.entries.get(&place)?, &message.content))
     }
 
-    /// The messages of a subscription's backlog: the unsettled ones that its filter takes.
     pub(crate) fn backlog(&self, subscription: &Subscription) -> Vec<Place> {
-        let unsettled = self.entries_of(subscription).filter(|(_, entry, _)| !entry.is_settled());
-        unsettled
-            .filter(|(_, entry, it)| subscription.takes(entry, it) == Some(true))
-            .map(|(place, ..)| place)
-            .collect()
+        let owed =
+            self.entries_of(subscription).filter(|(_, entry, content)| subscription.is_in_backlog(entry, content));
+        owed.map(|(place, ..)| place).collect()
     }
 
     /// Whether a subscription delivers: it isn't paused, and its owners have their permissions.
@@ -163,11 +157,38 @@ impl Model {
         !subscription.is_paused && self.is_permitted(subscription)
     }
 
-    /// The open messages whose delay and whose pause after a failed attempt are over.
-    fn due<'a>(&'a self, subscription: &'a Subscription) -> impl Iterator<Item = (Place, &'a Entry, &'a Content)> {
+    /// The open messages whose delay and whose pause after a failed attempt are over, and that can be read.
+    pub(super) fn due<'a>(
+        &'a self,
+        subscription: &'a Subscription,
+    ) -> impl Iterator<Item = (Place, &'a Entry, &'a Content)> {
         let is_running = self.is_running(subscription);
-        self.entries_of(subscription).filter(move |(_, entry, content)| {
-            is_running && entry.state == State::Open && content.is_due(self.now_ms) && entry.retry_at_ms <= self.now_ms
+        self.entries_of(subscription).filter(move |(place, entry, content)| {
+            let is_due = content.is_due(self.now_ms) && entry.retry_at_ms <= self.now_ms;
+            is_running && entry.state == State::Open && is_due && !self.is_blocked(subscription, *place)
+        })
+    }
+
+    /// Law 5: without a policy, a message for which the filter fails stays open until it expires.
+    pub(crate) fn failures<'a>(
+        &'a self,
+        subscription: &'a Subscription,
+    ) -> impl Iterator<Item = (Place, &'a Entry, &'a Content)> {
+        self.entries_of(subscription).filter(|(_, entry, content)| {
+            let fails = entry.state == State::Open && subscription.takes(entry, content).is_none();
+            fails && subscription.dead_letters.is_none() && !content.has_expired(self.now_ms)
+        })
+    }
+
+    /// Whether a message is such a failure, or lies behind one in its lane. Retries are in no lane.
+    pub(crate) fn is_blocked(&self, subscription: &Subscription, place: Place) -> bool {
+        let Some((entry, content)) = self.entry_at(subscription, place) else { return false };
+        let lane =
+            |place: Place, content: &Content| (place.partition, content.priority, content.deliver_at_ms.is_some());
+        self.failures(subscription).any(|(other, other_entry, other_content)| {
+            let is_earlier = (other_content.deliver_at_ms, other) < (content.deliver_at_ms, place);
+            let has_same_lane = lane(other, other_content) == lane(place, content);
+            other == place || (has_same_lane && is_earlier && !entry.has_retry() && !other_entry.has_retry())
         })
     }
 
@@ -179,23 +200,23 @@ impl Model {
     /// Whether a pull would end a message of a subscription whose leader may already have done so by reading ahead.
     /// The driver then pulls, so that the result is definite.
     pub(crate) fn needs_pull(&self, subscription: &Subscription) -> bool {
-        let ends_when_reached =
-            |(_, entry, content): (Place, &Entry, &Content)| match subscription.takes(entry, content) {
-                Some(is_taken) => is_taken && content.has_expired(self.now_ms),
-                None => true,
-            };
+        let ends_when_reached = |(_, entry, content): (Place, &Entry, &Content)| {
+            let is_delivered = subscription.takes(entry, content) == Some(true) && !content.has_expired(self.now_ms);
+            subscription.is_in_backlog(entry, content) && !is_delivered
+        };
         subscription.has_had_consumer && !subscription.runs_by_itself() && self.due(subscription).any(ends_when_reached)
     }
 
-    /// A consumer reaches the due messages. It skips those that the filter excludes for good, and ends expired ones.
+    /// A consumer reaches the due messages. It skips those that the filter excludes for good, ends expired ones, and
+    /// makes dead letters of those for which the filter fails.
     pub(crate) fn reach_messages(&mut self, name: Name) {
         let Ok(subscription) = self.subscription(name) else { return };
         let now_ms = self.now_ms;
         let end_of = |(place, entry, content): (Place, &Entry, &Content)| match subscription.takes(entry, content) {
-            Some(true) => content.has_expired(now_ms).then_some((place, State::Expired)),
             Some(false) => Some((place, State::Skipped(Skip::Filter))),
-            // A route treats a failed condition like any other failure.
-            None => subscription.route.is_none().then_some((place, State::Skipped(Skip::Failed))),
+            _ if content.has_expired(now_ms) => Some((place, State::Expired)),
+            Some(true) => None,
+            None => Some((place, State::Dead)),
         };
         let ends = Vec::from_iter(self.due(subscription).filter_map(end_of));
 
@@ -203,9 +224,26 @@ impl Model {
         for (place, end) in ends {
             match end {
                 State::Skipped(reason) => subscription.skip(place, reason),
+                State::Dead => subscription.dead_letter(place, topic, now_ms),
                 _ => subscription.handle(place, end, topic),
             }
         }
+    }
+
+    /// A leader that reads ahead may publish the dead letter of a failed filter before the driver has pulled.
+    pub(super) fn adopt_failed_filter(&mut self, content: &Content) -> Option<()> {
+        let letter = content.letter.as_ref()?;
+        let subscription = self.subscriptions.get(&letter.subscription).filter(|it| it.topic == letter.topic)?;
+        let (_, entry, original) = self.due(subscription).find(|(place, ..)| *place == letter.place)?;
+        if subscription.has_had_consumer
+            && original.data == content.data
+            && subscription.takes(entry, original).is_none()
+        {
+            let now_ms = self.now_ms;
+            let (subscription, topic) = self.subscription_with_topic(letter.subscription).ok()?;
+            subscription.dead_letter(letter.place, topic, now_ms);
+        }
+        Some(())
     }
 
     /// The messages that a consumer may get next.
@@ -359,7 +397,9 @@ impl Model {
     pub(crate) fn states_of(&self, subscription: &Subscription, place: Place) -> &'static [&'static str] {
         let Some((entry, content)) = self.entry_at(subscription, place) else { return &["unknown"] };
         match (entry.state, subscription.may_hide_end(entry)) {
-            (State::Open, _) if subscription.takes(entry, content) != Some(true) => &["unknown"],
+            (State::Open, _) if subscription.takes(entry, content) == Some(false) => &["unknown"],
+            // A route may have passed a message without a kind before it got its policy.
+            (State::Open, _) if subscription.takes(entry, content).is_none() && content.kind.is_none() => &["unknown"],
             (State::Open, _) if content.has_expired(self.now_ms) => &["expired"],
             (State::Open, _) if entry.failed_attempts > 0 => &["retrying"],
             (State::Open, _) if !content.is_due(self.now_ms) => &["scheduled"],
@@ -387,75 +427,8 @@ impl Model {
             (State::Open, _) if content.has_expired(self.now_ms) => "past its expiry",
             (State::Skipped(Skip::Start), _) => "skipped by its start",
             (State::Skipped(Skip::Filter), _) => "skipped by its filter",
-            (State::Skipped(Skip::Failed), _) => "skipped after a failure",
             (State::Dead, _) if subscription.unsent_letters.iter().any(|it| it.place == place) => "letter pending",
             _ => self.states_of(subscription, place)[0],
         }
-    }
-
-    /// Routes and push subscriptions need no client to reach their messages.
-    pub(super) fn run_routes_and_pushes(&mut self) {
-        for name in Name::ALL.iter().copied() {
-            if self.subscriptions.get(&name).is_some_and(Subscription::runs_by_itself) {
-                self.reach_messages(name);
-                self.route_due_messages(name);
-            }
-        }
-    }
-
-    /// Whether a step gives a running route a job that its queue may already remove, as a seek back does.
-    ///
-    /// The route ends that job at once, so the queue can remove it just before the step or just after it. The queue's
-    /// log is the same in both orders, but only in the second one does the route copy and count the job.
-    pub(crate) fn routes_removable_job(&self, step: Step) -> bool {
-        let is_queue = |name: &TopicName| self.topics.get(name).is_some_and(|topic| topic.settings.is_queue);
-        let Some(queue) = step.topic(self).filter(is_queue) else { return false };
-        let removable = self.removable(queue);
-        let mut after = self.clone();
-        if removable.is_empty() || after.apply_rule(step).is_err() {
-            return false;
-        }
-
-        let mut routes = after.subscriptions_of(queue).filter(|it| it.route.is_some());
-        routes.any(|route| after.due(route).any(|(place, _, it)| removable.contains(&place) && route.owes(place, it)))
-    }
-
-    /// A route publishes each due message once. It fails for a message if an expression fails, or if the destination
-    /// refuses the copy. A failed message becomes a dead letter, or is skipped if there is no policy.
-    fn route_due_messages(&mut self, name: Name) -> Option<()> {
-        let subscription = self.subscriptions.get(&name)?;
-        let route = subscription.route?;
-        let destination = self.topics.get(&route.to)?.settings;
-        let copy_of = |(place, _, content): (Place, &Entry, &Content)| {
-            // In a closed cluster, a route that changes a dead letter renames the attribute with its source topic.
-            let letter = content.letter.clone().filter(|_| !(route.transforms && self.is_closed));
-            let copy = Content { letter, ..destination.copy_of(content) };
-            let is_matched = subscription.filter.evaluate(content).is_some();
-            let has_failed =
-                !is_matched || (route.transforms && content.kind.is_none()) || destination.cannot_compact(&copy);
-            (place, is_matched, (!has_failed).then_some(copy))
-        };
-        let copies = Vec::from_iter(self.due(subscription).map(copy_of));
-
-        let sender = Sender::Route(subscription.topic);
-        let now_ms = self.now_ms;
-        for (place, is_matched, copy) in copies {
-            let (subscription, topic) = self.subscription_with_topic(name).ok()?;
-            match (copy, subscription.dead_letters) {
-                (Some(copy), _) => {
-                    subscription.handle(place, State::Done, topic);
-                    self.topics.get_mut(&route.to)?.incoming.push((sender, copy));
-                }
-                (None, Some(policy)) => {
-                    // A failed condition precedes the first attempt. Any other failure uses up all attempts at once.
-                    let attempts = if is_matched { policy.attempts } else { 0 };
-                    subscription.entries.entry(place).and_modify(|entry| entry.failed_attempts = attempts);
-                    subscription.totals.redelivered += u64::from(attempts.saturating_sub(1));
-                    subscription.dead_letter(place, topic, now_ms);
-                }
-                (None, None) => subscription.skip(place, Skip::Failed),
-            }
-        }
-        Some(())
     }
 }

@@ -1,14 +1,13 @@
 //! The rules for new messages: what a topic accepts, and where an accepted message may appear.
 
 use super::{
-    Answer, Content, DAY_MS, Entry, HalfMessage, LetterAttributes, MINUTE_MS, Message, Model, Outcome, Place,
-    Rejection, Sender, State, Subscription, TextKind, Topic, TopicSettings, only_one_of, refuse_if, unspecified_if,
+    Answer, Content, Entry, HalfMessage, LetterAttributes, MINUTE_MS, Message, Model, Outcome, Place, Rejection,
+    Sender, State, Subscription, TextKind, Topic, TopicSettings, only_one_of, refuse_if, unspecified_if,
 };
 use crate::reference::mismatch::Mismatch;
 use crate::reference::operations::{Key, Kind, MessageOptions, Name, Protocol, TopicName};
 
 const DEDUPLICATION_WINDOW_MS: u64 = 10 * MINUTE_MS;
-const HALF_MESSAGE_LIFETIME_MS: u64 = DAY_MS;
 
 impl MessageOptions {
     /// The options of a half message, a schedule's message and a deduplicated message. Every topic accepts them.
@@ -54,6 +53,7 @@ impl Model {
             deliver_at_ms,
             expire_at_ms: options.expiry_minutes.map(|minutes| due_ms + minutes * MINUTE_MS),
             letter: None,
+            redriven_to: None,
         }
     }
 
@@ -138,13 +138,13 @@ impl Model {
         Ok(Answer::Duplicate(is_repeat))
     }
 
-    /// A half message is invisible until it is decided, and is discarded after a day.
+    /// A half message is invisible until it is decided, however long that takes.
     pub(super) fn hold(&mut self, topic: TopicName) -> Outcome {
         self.topic(topic)?;
         unspecified_if(self.has_full_partition(topic))?;
 
         let content = self.store_content(MessageOptions::PLAIN, TextKind::MessageData);
-        self.half_messages.push(HalfMessage { topic, content, expire_at_ms: self.now_ms + HALF_MESSAGE_LIFETIME_MS });
+        self.half_messages.push(HalfMessage { topic, content });
         let now_ms = self.now_ms;
         self.topic_mut(topic)?.partitions.iter_mut().for_each(|partition| partition.newest_half_message_ms = now_ms);
         Ok(Answer::Done)
@@ -161,17 +161,16 @@ impl Model {
         Ok(Answer::Done)
     }
 
-    pub(super) fn discard_overdue_half_messages(&mut self) {
-        self.half_messages.retain(|half| self.now_ms < half.expire_at_ms);
-    }
-
     /// The dead letters that may be published to a topic now: each subscription's name, and the letter's content.
     fn letters_for(&self, name: TopicName) -> Vec<(Name, Content)> {
         let Some(destination) = self.topics.get(&name) else { return Vec::new() };
         let content_of = |letter: &LetterAttributes| {
             let original = &self.topics.get(&letter.topic)?.messages.get(&letter.place)?.content;
             let copy = destination.settings.copy_of(original);
-            Some((letter.subscription, Content { expire_at_ms: None, letter: Some(letter.clone()), ..copy }))
+            Some((
+                letter.subscription,
+                Content { expire_at_ms: None, letter: Some(letter.clone()), redriven_to: None, ..copy },
+            ))
         };
         let sends_here = |it: &&Subscription| it.dead_letters.is_some_and(|policy| policy.topic == name);
         let senders = self.subscriptions.values().filter(sends_here).filter(|it| self.may_send_letters(it));
@@ -195,6 +194,7 @@ impl Model {
         let has_room = !self.has_full_partition(name);
         let incoming = self.topics.get(&name)?.incoming.iter().map(|(sender, content)| match sender {
             Sender::Client(_) => Some(("published message", content.clone())),
+            Sender::Redrive(_) => Some(("redriven copy", content.clone())),
             Sender::Route(_) => has_room.then(|| ("routed copy", content.clone())),
             Sender::Schedule(_) => has_room.then(|| ("occurrence", content.clone())),
         });
@@ -213,6 +213,7 @@ impl Model {
 
     /// Validates a message that has appeared in a topic's log, and gives it to the topic's subscriptions.
     pub(crate) fn adopt_appended(&mut self, name: TopicName, place: Place, content: &Content) -> Result<(), Mismatch> {
+        self.adopt_failed_filter(content);
         let source = self.source_of(name, content);
         let mismatch = |kind: &str| Mismatch::new(kind, source, format!("{place} of {name} is {content:?}"));
         let letter = self.letters_for(name).into_iter().find(|(_, letter)| letter == content);
@@ -241,9 +242,10 @@ impl Model {
 
         // A routed copy of a dead letter has the same attributes, but no subscription has sent it as a letter.
         let sent_letter = content.letter.as_ref().filter(|_| sender.is_none());
-        let message = self.new_message(name, content, sent_letter, appended_ms);
+        let message = self.new_message(content, sent_letter, appended_ms);
         if let Some(topic) = self.topics.get_mut(&name) {
             topic.messages.insert(place, message);
+            topic.has_had_letter |= sent_letter.is_some();
         }
         for subscription in self.subscriptions.values_mut().filter(|it| it.topic == name) {
             subscription.entries.insert(place, Entry::new(State::Open));
@@ -257,13 +259,7 @@ impl Model {
 
     /// Returns a message that has just appeared in a topic. A dead letter keeps the publish time of its original, and
     /// every other message, including a routed copy, gets a new one.
-    fn new_message(
-        &mut self,
-        name: TopicName,
-        content: &Content,
-        sent_letter: Option<&LetterAttributes>,
-        appended_ms: u64,
-    ) -> Message {
+    fn new_message(&mut self, content: &Content, sent_letter: Option<&LetterAttributes>, appended_ms: u64) -> Message {
         self.message_count += 1;
         let original = sent_letter.and_then(|letter| self.topics.get(&letter.topic)?.messages.get(&letter.place));
         Message {
@@ -272,15 +268,10 @@ impl Model {
             appended_ms,
             seen_ms: self.now_ms,
             is_handled: false,
-            is_recorded: self.records_handled(name),
-            is_abandoned: false,
             is_redriven: false,
             first_failed_ms: None,
             failed_ms: None,
-            has_failed_in_queue: false,
             last_removable_ms: None,
-            reported_ms: None,
-            ended_report: None,
             owed_since_ms: None,
             last_owed_ms: None,
         }
@@ -304,6 +295,7 @@ impl Model {
             let topic = &self.topics[&name];
             let named = topic.incoming.iter().find_map(|(sender, incoming)| match sender {
                 Sender::Client(partition) if *incoming == content => *partition,
+                Sender::Redrive(partition) if *incoming == content => Some(*partition),
                 _ => None,
             });
             let partition = named.unwrap_or(content.key.map_or(0, |key| key as u32) % topic.partition_count());
@@ -322,6 +314,9 @@ impl Topic {
         // Offsets are consecutive, except for the gap of a copy.
         if place.offset != partition.end_offset && !(partition.has_pending_gap && place.offset > partition.end_offset) {
             return Err("a message at a wrong offset");
+        }
+        if matches!(sender, Some(Sender::Redrive(source)) if source != place.partition) {
+            return Err("a redriven copy in a wrong partition");
         }
         let Some(Sender::Client(named)) = sender else { return Ok(()) };
 

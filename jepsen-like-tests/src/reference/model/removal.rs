@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Answer, DAY_MS, EndedReport, HOUR_MS, MINUTE_MS, Marker, Message, Model, Outcome, Place, Rejection, Skip, State,
-    StoredText, Subscription, Topic, unspecified_if,
+    Answer, MINUTE_MS, Marker, Message, Model, Outcome, Place, Rejection, Skip, State, StoredText, Subscription, Topic,
+    WEEK_MS, unspecified_if,
 };
 use crate::reference::mismatch::Mismatch;
-use crate::reference::operations::{TopicName, Unhandled};
+use crate::reference::operations::{Filter, TopicName, Unhandled};
 
 /// The model learns of an event a little after the broker, so a removal may seem to come this much too early.
 const CLOCK_TOLERANCE_MS: u64 = 30_000;
@@ -31,21 +31,6 @@ impl Subscription {
     /// The highest lost total that the broker may show.
     pub(crate) fn most_lost(&self) -> u64 {
         self.totals.lost + self.removed_unwanted
-    }
-}
-
-impl Message {
-    /// Begins or ends the report of a job. The cleanup looks only from time to time, so it may miss a short break, as
-    /// when a new subscription gets the job and seeks past it at once. The earlier report then continues.
-    fn update_report(&mut self, is_left_over: bool, now_ms: u64) {
-        if is_left_over {
-            let earlier_ms = self.ended_report.take().map(|report| report.began_ms);
-            self.reported_ms = self.reported_ms.or(earlier_ms).or(Some(now_ms));
-        } else if let Some(began_ms) = self.reported_ms.take() {
-            self.ended_report = Some(EndedReport { began_ms, noticeable_ms: now_ms });
-        } else {
-            self.ended_report = self.ended_report.filter(|report| now_ms < report.noticeable_ms + REMOVAL_TIME_MS);
-        }
     }
 }
 
@@ -118,82 +103,26 @@ impl Model {
         self.subscriptions_of(name).any(|subscription| subscription.owes(place, &message.content))
     }
 
-    /// A queue reports a job that nobody has handled and that no subscription owes, unless it has no subscription.
-    pub(super) fn review_unhandled(&mut self) {
-        for name in TopicName::ALL.iter().copied() {
-            self.record_handled(name);
-            self.note_owed(name);
-            let Some(topic) = self.topics.get(&name) else { continue };
-            let reports = topic.settings.is_queue && self.subscriptions_of(name).next().is_some();
-            let is_left_over = |(place, message): (&Place, &Message)| {
-                reports && (!message.is_handled || message.is_abandoned) && !self.is_owed(name, *place, message)
-            };
-            let left_over = Vec::from_iter(topic.messages.iter().map(is_left_over));
-
-            let messages = self.topics.get_mut(&name).into_iter().flat_map(|topic| topic.messages.values_mut());
-            for (message, is_left_over) in messages.zip(left_over) {
-                message.update_report(is_left_over, self.now_ms);
-            }
-        }
-    }
-
-    /// Queues and the dead-letter topics of their subscriptions record which messages are handled.
-    pub(crate) fn records_handled(&self, name: TopicName) -> bool {
-        let is_queue = |topic: TopicName| self.topics.get(&topic).is_some_and(|topic| topic.settings.is_queue);
-        let mut senders = self.subscriptions.values().filter(|it| it.dead_letters.is_some_and(|it| it.topic == name));
-        is_queue(name) || senders.any(|sender| is_queue(sender.topic))
-    }
-
-    /// A new record assumes nothing: an older message is handled only if an existing subscription has handled it. A
-    /// redrive undoes that, as long as the message has neither ended nor failed since.
-    fn record_handled(&mut self, name: TopicName) {
-        if !self.records_handled(name) {
-            return;
-        }
-        let Some(topic) = self.topics.get_mut(&name) else { return };
-        topic.has_had_record = true;
-        for (place, message) in topic.messages.iter_mut().filter(|(_, message)| !message.is_recorded) {
-            let has_handled = |it: &Subscription| it.topic == name && it.has_handled(*place, &message.content);
-            let is_reopened = self.subscriptions.values().any(|it| it.topic == name && it.has_fresh_redrive(*place));
-            message.is_handled = !is_reopened && (message.is_redriven || self.subscriptions.values().any(has_handled));
-            message.is_recorded = true;
-        }
-    }
-
-    /// Whether a topic has a message for which a new record would depend on an end that the broker may have lost. An
-    /// earlier record lasts as long as its messages, so it may also know the ends of a deleted subscription, and
-    /// whether a redrive came before or after the end in another subscription.
-    pub(super) fn has_doubtful_end(&self, name: TopicName) -> bool {
-        let Some(topic) = self.topics.get(&name) else { return false };
-        topic.messages.iter().filter(|(_, message)| !message.is_recorded).any(|(place, message)| {
-            let entries = || self.subscriptions_of(name).filter_map(|it| Some((it, it.entries.get(place)?)));
-            let may_be_in_earlier_record = topic.has_had_record && message.is_handled;
-            if entries().any(|(it, _)| it.has_fresh_redrive(*place)) {
-                return may_be_in_earlier_record;
-            }
-
-            let handlers = || entries().filter(|(it, _)| it.has_handled(*place, &message.content));
-            if topic.has_had_record && !message.is_handled && (message.is_redriven || handlers().next().is_some()) {
-                return true;
-            }
-
-            let may_be_hidden = entries().any(|(it, entry)| it.may_hide_end(entry));
-            (may_be_in_earlier_record || may_be_hidden) && handlers().all(|(it, entry)| it.may_hide_end(entry))
-        })
+    /// A queue reports a job that nobody has handled or owes, unless it drops such jobs or has no subscription.
+    pub(crate) fn is_left_over(&self, name: TopicName, place: Place, message: &Message) -> bool {
+        let keeps = self.topics[&name].settings.unhandled != Unhandled::Drop;
+        let reports = keeps && self.subscriptions_of(name).next().is_some();
+        reports && !message.is_handled && !self.is_owed(name, place, message)
     }
 
     /// Notes until when each job of a queue was owed. Only a single node is sure to lead without a break.
-    fn note_owed(&mut self, name: TopicName) {
-        let Some(topic) = self.topics.get(&name).filter(|_| self.setup.nodes == 1) else { return };
-        let is_owed =
-            |(place, message): (&Place, &Message)| topic.settings.is_queue && self.is_owed(name, *place, message);
-        let owed = Vec::from_iter(topic.messages.iter().map(is_owed));
+    pub(super) fn note_owed(&mut self) {
+        for name in TopicName::ALL.iter().copied().filter(|_| self.setup.nodes == 1) {
+            let Some(topic) = self.topics.get(&name).filter(|topic| topic.settings.is_queue) else { continue };
+            let owed =
+                Vec::from_iter(topic.messages.iter().map(|(place, message)| self.is_owed(name, *place, message)));
 
-        let messages = self.topics.get_mut(&name).into_iter().flat_map(|topic| topic.messages.values_mut());
-        for (message, is_owed) in messages.zip(owed) {
-            message.owed_since_ms = is_owed.then(|| message.owed_since_ms.unwrap_or(self.now_ms));
-            if message.owed_since_ms.is_some_and(|since_ms| since_ms + REMOVAL_TIME_MS <= self.now_ms) {
-                message.last_owed_ms = Some(self.now_ms);
+            let messages = self.topics.get_mut(&name).into_iter().flat_map(|topic| topic.messages.values_mut());
+            for (message, is_owed) in messages.zip(owed) {
+                message.owed_since_ms = is_owed.then(|| message.owed_since_ms.unwrap_or(self.now_ms));
+                if message.owed_since_ms.is_some_and(|since_ms| since_ms + REMOVAL_TIME_MS <= self.now_ms) {
+                    message.last_owed_ms = Some(self.now_ms);
+                }
             }
         }
     }
@@ -203,20 +132,16 @@ impl Model {
         for message in self.topics.values_mut().flat_map(|topic| topic.messages.values_mut()) {
             message.owed_since_ms = None;
             message.last_owed_ms = None;
-            // No report is withdrawn while the partition has no leader.
-            if let Some(report) = &mut message.ended_report {
-                report.noticeable_ms = self.now_ms;
-            }
         }
     }
 
-    /// A partition of a queue is full when its owed jobs reach the limit. With `keep`, and in a queue without a
-    /// subscription, the unhandled jobs count too.
+    /// A partition of a queue is full when its owed jobs reach the limit. The unhandled jobs count too, unless the
+    /// queue drops them and has a subscription.
     pub(crate) fn is_full(&self, name: TopicName, partition: u32) -> bool {
         let Some(topic) = self.topics.get(&name).filter(|topic| topic.settings.is_queue) else { return false };
         let Some(limit) = topic.settings.max_messages else { return false };
         let keeps_unhandled =
-            topic.settings.unhandled == Unhandled::Keep || self.subscriptions_of(name).next().is_none();
+            topic.settings.unhandled != Unhandled::Drop || self.subscriptions_of(name).next().is_none();
         let counted = topic.messages_in(partition).filter(|(place, message)| {
             self.is_owed(name, **place, message) || (keeps_unhandled && !message.is_handled)
         });
@@ -246,7 +171,8 @@ impl Model {
     /// segment in the same way, even if it is discarded.
     pub(crate) fn overdue_removal(&self, name: TopicName) -> Option<(&'static str, Place)> {
         let mut youngest = self.clone();
-        let Topic { messages, partitions, .. } = youngest.topics.get_mut(&name)?;
+        let Topic { messages, partitions, has_had_letter, has_been_named, .. } = youngest.topics.get_mut(&name)?;
+        *has_had_letter |= *has_been_named;
         for (place, message) in messages {
             let partition = &partitions[place.partition as usize];
             let newest_unreadable_ms = partition.newest_deleted_ms.max(partition.newest_half_message_ms);
@@ -303,7 +229,7 @@ impl Model {
         age_ms.is_some_and(|age_ms| since_ms + age_ms <= self.now_ms + CLOCK_TOLERANCE_MS)
     }
 
-    /// Says why a message must stay, if it must.
+    /// Law 1: says why a message must stay, if it must.
     pub(crate) fn keeper(&self, name: TopicName, place: Place, message: &Message) -> Option<&'static str> {
         let topic = &self.topics[&name];
         let is_under_way = message.last_removable_ms.is_some();
@@ -325,21 +251,43 @@ impl Model {
         if is_beyond_limit(place, message) {
             return None;
         }
-        // An acknowledged message is removed once no subscription owes it, or an earlier one that is within the limits.
-        let mut up_to_here = in_partition().filter(|(other, it)| **other <= place && !is_beyond_limit(**other, it));
-        let is_settled = !up_to_here.any(|(other, message)| self.is_owed(name, *other, message));
-        let has_subscription = self.subscriptions_of(name).next().is_some();
-        if has_subscription && is_settled && self.is_older(message.appended_ms, settings.acknowledged_ms) {
+        if self.is_owed(name, place, message) {
+            return Some("owed");
+        }
+        if topic.is_replaced(place) {
             return None;
         }
-        // A compaction removes the older messages of a key, but every subscription gets every message first.
-        match topic.is_replaced(place) {
-            true => self.is_owed(name, place, message).then_some("owed"),
-            false => Some("within its retention"),
+        // A topic only trims, so a message also stays behind an earlier one that is kept and within the limits.
+        let up_to_here = || in_partition().filter(|(other, it)| **other <= place && !is_beyond_limit(**other, it));
+        // Without a subscription, the kept time is at least seven days, and a keyed topic has none.
+        let kept_ms = match self.subscriptions_of(name).next() {
+            Some(_) => settings.acknowledged_ms,
+            None => settings.acknowledged_ms.filter(|_| !settings.is_keyed).map(|kept_ms| kept_ms.max(WEEK_MS)),
+        };
+        if !self.is_older(message.appended_ms, kept_ms) {
+            Some("within its retention")
+        } else if up_to_here().any(|(other, it)| self.is_owed(name, *other, it)) {
+            Some("behind an owed one")
+        } else if up_to_here().any(|(other, it)| self.awaits_redrive(name, *other, it)) {
+            Some("held for a redrive")
+        } else {
+            None
         }
     }
 
-    /// The section "When a message is removed" of the guide to queues.
+    /// Law 6: a dead-letter topic holds each message until a redrive, unless an unfiltered subscription was given it.
+    fn awaits_redrive(&self, name: TopicName, place: Place, message: &Message) -> bool {
+        let mut policies = self.subscriptions.values().filter_map(|subscription| subscription.dead_letters);
+        let holds_letters = self.topics[&name].has_had_letter || policies.any(|policy| policy.topic == name);
+        let is_given = |it: &Subscription| {
+            it.first_offsets.get(place.partition as usize).is_none_or(|first| place.offset >= *first)
+                || it.entries.get(&place).is_some_and(|entry| entry.state != State::Skipped(Skip::Start))
+        };
+        let mut unfiltered = self.subscriptions_of(name).filter(|it| it.filter == Filter::None);
+        holds_letters && !message.is_redriven && !unfiltered.any(is_given)
+    }
+
+    /// Says why a queue's job must stay, if it must.
     fn keeper_in_queue(&self, name: TopicName, place: Place, message: &Message) -> Option<&'static str> {
         let topic = &self.topics[&name];
         let settings = topic.settings;
@@ -351,33 +299,22 @@ impl Model {
         let stored = stored + (partition.deleted.len() + partition.removals_ms.len()) as u64;
         let is_short = settings.max_messages.is_some_and(|limit| stored >= limit / 2);
         let is_old = |since_ms: u64| is_short || self.is_older(since_ms, settings.acknowledged_ms);
-        let unhandled_ms = match settings.unhandled {
-            Unhandled::Report => Some(settings.acknowledged_ms.filter(|ms| *ms < HOUR_MS).unwrap_or(DAY_MS)),
-            // An abandoned job stays as under `report`, because the deleted consumer may have been a lagging tap.
-            Unhandled::Keep if message.is_handled => Some(DAY_MS),
-            Unhandled::Keep => None,
-            Unhandled::Drop => Some(0),
-        };
 
         // A queue with a limit on size may have been short of space at any time, and then forgets these times.
         let finished_ms = settings.acknowledged_ms.map(|kept_ms| kept_ms.min(FINISHED_MS));
         let has_just_ended = message.last_owed_ms.is_some_and(|owed_ms| !self.is_older(owed_ms, finished_ms))
             && message.is_handled
-            && !message.is_abandoned
             && settings.max_messages.is_none();
-        let is_freed_by_redrive = topic.has_redrive_marks && message.is_handled && !message.is_abandoned;
 
-        if self.subscriptions_of(name).next().is_none() && is_freed_by_redrive {
-            (!is_old(message.appended_ms)).then_some("within its retention")
-        } else if self.subscriptions_of(name).next().is_none() {
-            Some("in a queue without a subscription")
-        } else if self.is_owed(name, place, message) {
+        if self.is_owed(name, place, message) {
             Some("owed")
-        } else if message.reported_ms.is_some_and(|since_ms| !self.is_older(since_ms, unhandled_ms)) {
-            Some(if message.is_handled { "abandoned" } else { "unhandled" })
+        } else if !message.is_handled && self.subscriptions_of(name).next().is_none() {
+            Some("in a queue without a subscription")
+        } else if !message.is_handled && settings.unhandled != Unhandled::Drop {
+            Some("unhandled")
         } else if !is_old(message.appended_ms) {
             Some("within its retention")
-        } else if self.known_failure_ms(name, place, message).is_some_and(|failed_ms| !is_old(failed_ms)) {
+        } else if message.failed_ms.is_some_and(|failed_ms| !is_old(failed_ms)) {
             Some("kept for a redrive")
         } else if has_just_ended {
             Some("just finished")
@@ -386,39 +323,8 @@ impl Model {
         }
     }
 
-    /// The time from which a queue must keep a failed job for a redrive. A failure before the topic became a queue
-    /// counts only while a subscription shows the message as dead, which ends with a seek, a redrive or a deletion.
-    fn known_failure_ms(&self, name: TopicName, place: Place, message: &Message) -> Option<u64> {
-        let mut entries = self.subscriptions_of(name).filter_map(|it| it.entries.get(&place));
-        let is_dead = entries.any(|entry| entry.state == State::Dead && !entry.is_end_uncertain);
-        message.failed_ms.filter(|_| message.has_failed_in_queue || is_dead)
-    }
-
-    /// A subscription that has had a consumer may read ahead by itself. If its filter fails for a message, the removal
-    /// of that message can be the first sign. The failed total then shows whether the broker has counted it. A limit
-    /// of retention also removes owed messages, so a message beyond it may be unread, and then counts as lost.
-    fn adopt_filter_failures(&mut self, name: TopicName, places: &[Place]) {
-        let mut failed = Vec::new();
-        for subscription in self.subscriptions_of(name).filter(|it| it.has_had_consumer && self.is_running(it)) {
-            for place in places.iter().copied() {
-                let Some((entry, content)) = self.entry_at(subscription, place) else { continue };
-                let fails = subscription.takes(entry, content).is_none() && subscription.route.is_none();
-                if entry.state == State::Open && content.is_due(self.now_ms) && fails {
-                    let may_be_unread = self.keeper(name, place, &self.topics[&name].messages[&place]).is_none();
-                    failed.push((subscription.name, place, may_be_unread));
-                }
-            }
-        }
-        for (subscription, place, may_be_unread) in failed {
-            let Some(subscription) = self.subscriptions.get_mut(&subscription) else { continue };
-            subscription.skip(place, Skip::Failed);
-            subscription.totals.failed_or_lost += u64::from(may_be_unread);
-        }
-    }
-
     /// Validates and counts messages that have disappeared from a topic's log.
     pub(crate) fn adopt_removed(&mut self, name: TopicName, places: &[Place]) -> Result<(), Mismatch> {
-        self.adopt_filter_failures(name, places);
         for place in places {
             if let Some(keeper) = self.keeper(name, *place, &self.topics[&name].messages[place]) {
                 let stored = Vec::from_iter(self.topics[&name].messages.keys().map(Place::to_string));
@@ -433,18 +339,16 @@ impl Model {
             let texts = self.texts.iter_mut().filter(|text| text.owner == message.content.data);
             texts.for_each(|text| text.was_cleaned_up = true);
 
-            // Every removal of an unhandled job is counted, and so is each message or letter that a subscription owed.
-            let is_unhandled = !message.is_handled || message.is_abandoned;
-            topic.removed_unhandled += u64::from(topic.settings.is_queue && is_unhandled);
-            topic.has_removed_as_log |= !topic.settings.is_queue && topic.has_had_record;
+            // Each message or letter that a subscription owed counts as lost.
             for subscription in self.subscriptions.values_mut().filter(|it| it.topic == name) {
                 let letters = subscription.unsent_letters.iter().filter(|letter| letter.place == place);
                 let letters = Vec::from_iter(letters.map(|letter| letter.place));
                 subscription.totals.lost += letters.len() as u64;
                 subscription.lost_letters.extend(letters);
-                let is_matched = subscription.filter.evaluate(&message.content) == Some(true);
-                match subscription.entries.get(&place).map(|entry| entry.state) {
-                    Some(State::Open | State::Held) if is_matched => subscription.totals.lost += 1,
+                let entry = subscription.entries.get(&place);
+                let is_lost = entry.is_some_and(|entry| subscription.is_in_backlog(entry, &message.content));
+                match entry.map(|entry| entry.state) {
+                    _ if is_lost => subscription.totals.lost += 1,
                     Some(State::Done | State::Dead | State::Expired) => {}
                     _ => subscription.removed_unwanted += 1,
                 }

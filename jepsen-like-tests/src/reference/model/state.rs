@@ -73,6 +73,8 @@ pub(crate) struct Content {
     pub(crate) deliver_at_ms: Option<u64>,
     pub(crate) expire_at_ms: Option<u64>,
     pub(crate) letter: Option<LetterAttributes>,
+    /// The subscription for which a redrive has copied a dead letter, and that subscription's topic.
+    pub(crate) redriven_to: Option<(TopicName, Name)>,
 }
 
 impl Content {
@@ -112,35 +114,18 @@ pub(crate) struct Message {
     pub(crate) seen_ms: u64,
     /// A subscription has acknowledged, expired or cancelled the message, or has published its dead letter.
     pub(crate) is_handled: bool,
-    /// The topic has recorded whether the message is handled, so that outlasts the subscription which handled it.
-    pub(crate) is_recorded: bool,
-    /// A deleted subscription has left the message unfinished, after another one had handled it.
-    pub(crate) is_abandoned: bool,
     /// The message is a dead letter that a redrive has used.
     pub(crate) is_redriven: bool,
     /// When the message first became dead in a subscription. None of its dead letters is older.
     pub(crate) first_failed_ms: Option<u64>,
     /// The earliest time at which the message may last have become dead in a subscription.
     pub(crate) failed_ms: Option<u64>,
-    /// The topic was a queue when the message last became dead, so it has recorded the time of that failure.
-    pub(crate) has_failed_in_queue: bool,
     /// When a change last ended the permission to remove the message, as long as a removal may still be under way.
     pub(crate) last_removable_ms: Option<u64>,
-    /// The earliest time since which a queue may have reported the message as a job that no subscription takes.
-    pub(crate) reported_ms: Option<u64>,
-    pub(crate) ended_report: Option<EndedReport>,
     /// Since when a queue's present leader has had the job as owed without a break.
     pub(crate) owed_since_ms: Option<u64>,
     /// The last time at which that leader's cleanup must have seen the job as owed.
     pub(crate) last_owed_ms: Option<u64>,
-}
-
-/// A report of a job whose reason has ended so recently that the queue's cleanup may not have withdrawn it.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct EndedReport {
-    pub(crate) began_ms: u64,
-    /// The time from which the cleanup has been able to withdraw the report.
-    pub(crate) noticeable_ms: u64,
 }
 
 /// The sender of a message that isn't in its topic yet.
@@ -151,6 +136,8 @@ pub(crate) enum Sender {
     /// A route of this topic.
     Route(TopicName),
     Schedule(Name),
+    /// A redrive, whose copy goes to this partition.
+    Redrive(u32),
 }
 
 /// The routed copy that the model assumes at an offset which no read has shown.
@@ -204,16 +191,10 @@ pub(crate) struct Topic {
     pub(crate) key_partitions: BTreeMap<Key, u32>,
     /// The end of the window in which the deduplication id counts as a repeat.
     pub(crate) deduplicates_until_ms: Option<u64>,
-    /// The unhandled jobs that the topic has removed while it was a queue.
-    pub(crate) removed_unhandled: u64,
-    /// Further removals that the count includes in only one order of a step and those removals.
-    pub(crate) maybe_removed_unhandled: u64,
-    /// The topic has recorded its handled messages at some time.
-    pub(crate) has_had_record: bool,
-    /// The topic has removed messages while it was no queue, but after its first record. Its counter may include them.
-    pub(crate) has_removed_as_log: bool,
-    /// A redrive has marked dead letters in the topic.
-    pub(crate) has_redrive_marks: bool,
+    /// A subscription has published a dead letter here, so the topic holds its messages for redrives from now on.
+    pub(crate) has_had_letter: bool,
+    /// A dead-letter policy has named the topic, perhaps for long enough to have the same effect.
+    pub(crate) has_been_named: bool,
 }
 
 impl Topic {
@@ -237,8 +218,6 @@ pub(crate) enum Skip {
     /// The message lies before the subscription's start or a seek's position, or a queue didn't give it the job.
     Start,
     Filter,
-    /// The filter or the route has failed for the message, which became no dead letter.
-    Failed,
 }
 
 /// The state of a message in one subscription.
@@ -319,10 +298,6 @@ pub(crate) struct Totals {
     pub(crate) dead_lettered: u64,
     /// The skips of messages that the filter didn't match. The broker shows no such total.
     pub(crate) unmatched: u64,
-    /// The messages that were skipped because the filter or the route failed.
-    pub(crate) failed: u64,
-    /// The part of `failed` that retention may have removed unread. The broker counts each as failed or as lost.
-    pub(crate) failed_or_lost: u64,
     pub(crate) cancelled: u64,
     pub(crate) expired: u64,
     pub(crate) lost: u64,
@@ -351,6 +326,8 @@ pub(crate) struct Subscription {
     pub(crate) has_had_consumer: bool,
     /// When the first pull or cancel came. No message has failed before that time.
     pub(crate) first_used_ms: Option<u64>,
+    /// The offset at which the subscription has started in each partition. A missing one is 0.
+    pub(crate) first_offsets: Vec<u64>,
     /// One entry for each message of the topic.
     pub(crate) entries: BTreeMap<Place, Entry>,
     /// The dead letters that aren't in their topic yet, the oldest first.
@@ -382,7 +359,6 @@ pub(crate) struct Schedule {
 pub(crate) struct HalfMessage {
     pub(crate) topic: TopicName,
     pub(crate) content: Content,
-    pub(crate) expire_at_ms: u64,
 }
 
 /// A Kafka consumer group without members.

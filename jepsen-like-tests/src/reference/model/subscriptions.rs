@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Answer, DeadLetterPolicy, Entry, Model, Outcome, Place, Rejection, Route, Skip, State, Subscription, TextKind,
-    Topic, Totals, only_one_of, refuse_if, unspecified_if,
+    Answer, Content, DeadLetterPolicy, Entry, MINUTE_MS, Message, Model, Outcome, Place, Rejection, Route, Sender,
+    Skip, State, Subscription, TextKind, Topic, Totals, only_one_of, refuse_if, unspecified_if,
 };
 use crate::reference::operations::{
-    Caller, Consumer, Filter, LogEnd, Name, Role, SubscriptionChange, SubscriptionOptions, TopicName, Unhandled,
+    Caller, Consumer, Filter, LogEnd, Name, Role, SubscriptionChange, SubscriptionOptions, TopicName,
 };
 
 impl Subscription {
@@ -16,9 +16,22 @@ impl Subscription {
         self.route.map(|route| route.to).into_iter().chain(self.dead_letters.map(|policy| policy.topic))
     }
 
-    /// Whether the subscription takes all messages that a filter matches: it has the same filter, or none.
-    fn covers(&self, filter: Filter) -> bool {
-        self.filter == Filter::None || self.filter == filter
+    /// Law 4: without a start, a subscription gets a queue's unhandled jobs, and none of a topic's messages.
+    fn begin(&mut self, topic: &Topic, start: Option<LogEnd>) {
+        for (place, message) in &topic.messages {
+            let is_given = start.map_or(topic.settings.is_queue && !message.is_handled, |end| end == LogEnd::Earliest);
+            self.entries.insert(*place, Entry::new(if is_given { State::Open } else { State::Skipped(Skip::Start) }));
+        }
+        if start != Some(LogEnd::Earliest) {
+            self.first_offsets = topic.partitions.iter().map(|partition| partition.end_offset).collect();
+        }
+        self.removed_unwanted = topic.partitions.iter().map(|partition| partition.deleted.len() as u64).sum();
+    }
+
+    /// Whether a route without a policy may fail for a copy. It then retries for ever, and its attempts can't be
+    /// predicted.
+    pub(super) fn may_retry_for_ever(&self, is_compacted: impl Fn(TopicName) -> bool) -> bool {
+        self.dead_letters.is_none() && self.route.is_some_and(|route| route.transforms || is_compacted(route.to))
     }
 
     /// Applies a change. The caller becomes the owner of each destination that the change adds. A topic to which the
@@ -82,6 +95,7 @@ impl Model {
             is_paused: options.paused,
             has_had_consumer: runs_by_itself,
             first_used_ms: runs_by_itself.then_some(self.now_ms),
+            first_offsets: Vec::new(),
             entries: BTreeMap::new(),
             unsent_letters: Vec::new(),
             lost_letters: Vec::new(),
@@ -97,67 +111,31 @@ impl Model {
             self.check_destinations(&subscription),
             self.check_room_for_subscription(),
         ])?;
-        unspecified_if(options.start.is_none() && self.start_depends_on_read_ahead(&subscription))?;
 
-        subscription.removed_unwanted = self.topic(topic)?.partitions.iter().map(|it| it.deleted.len() as u64).sum();
-        subscription.entries = self.first_entries(&subscription, options.start);
+        subscription.begin(self.topic(topic)?, options.start);
         self.store_text(TextKind::Label, None);
         self.subscriptions.insert(name, subscription);
+        self.note_named_topic(name);
         if consumer == Consumer::ShareGroup {
             self.used_group_names.insert(name);
         }
         Ok(Answer::Done)
     }
 
-    /// The table "Where a subscription starts".
-    fn first_entries(&self, subscription: &Subscription, start: Option<LogEnd>) -> BTreeMap<Place, Entry> {
-        let Some(topic) = self.topics.get(&subscription.topic) else { return BTreeMap::new() };
-        let is_covered = self.is_covered(subscription.topic, subscription.filter);
-        // A reported job that an older subscription hasn't reached is one that both filters exclude. The new
-        // subscription doesn't get that job, even if its filter is widened later.
-        let is_left_to_older = |place: &Place| !self.older_with_unsettled(subscription, *place).is_empty();
-        let entries = topic.messages.iter().map(|(place, message)| {
-            let is_given = match start {
-                Some(end) => end == LogEnd::Earliest,
-                None if !topic.settings.is_queue => false,
-                // An abandoned job is handled, so only a seek brings it back.
-                None if message.is_handled => false,
-                None => !is_covered || (message.reported_ms.is_some() && !is_left_to_older(place)),
-            };
-            (*place, Entry::new(if is_given { State::Open } else { State::Skipped(Skip::Start) }))
-        });
-        entries.collect()
-    }
-
-    /// The existing subscriptions that cover a new one, and that haven't settled the message at `place`.
-    fn older_with_unsettled(&self, new: &Subscription, place: Place) -> Vec<&Subscription> {
-        let older = self.subscriptions_of(new.topic).filter(|it| it.covers(new.filter));
-        older.filter(|it| it.entries.get(&place).is_some_and(|entry| !entry.is_settled())).collect()
-    }
-
-    /// Whether a reported job is left only to older subscriptions for which the leader may have read ahead. The broker
-    /// counts a job as reached once it is read, even if it is delayed, and then gives it to the new subscription.
-    fn start_depends_on_read_ahead(&self, new: &Subscription) -> bool {
-        let Some(topic) = self.topics.get(&new.topic) else { return false };
-        let mut reported = topic.messages.iter().filter(|(_, it)| it.reported_ms.is_some() && !it.is_handled);
-        reported.any(|(place, _)| {
-            let older = self.older_with_unsettled(new, *place);
-            !older.is_empty() && older.iter().all(|it| it.first_used_ms.is_some())
-        })
-    }
-
-    /// Whether a topic has a subscription with this filter or with none. A further one gets only the reported jobs.
-    pub(crate) fn is_covered(&self, topic: TopicName, filter: Filter) -> bool {
-        self.subscriptions_of(topic).any(|older| older.covers(filter))
+    fn note_named_topic(&mut self, name: Name) {
+        if let Some(policy) = self.subscriptions[&name].dead_letters {
+            self.topics.entry(policy.topic).and_modify(|topic| topic.has_been_named = true);
+        }
     }
 
     fn check_destinations(&self, subscription: &Subscription) -> Result<(), Rejection> {
         let mut topics = [subscription.topic].into_iter().chain(subscription.destinations());
         let letters = subscription.dead_letters.map(|policy| policy.topic);
-        let is_compacted = letters.and_then(|name| self.topics.get(&name)).is_some_and(|it| it.settings.is_compacted);
+        let is_compacted = |name: TopicName| self.topics.get(&name).is_some_and(|topic| topic.settings.is_compacted);
+        unspecified_if(subscription.may_retry_for_ever(is_compacted))?;
         only_one_of([
             topics.try_for_each(|topic| self.topic(topic).map(drop)),
-            refuse_if(is_compacted || self.has_cycle_of_letters(subscription), "INVALID_ARGUMENT"),
+            refuse_if(letters.is_some_and(is_compacted) || self.has_cycle_of_letters(subscription), "INVALID_ARGUMENT"),
             self.check_loops(subscription),
         ])
     }
@@ -211,7 +189,7 @@ impl Model {
         unspecified_if(new.dead_letters.is_none() && old.has_letter_with_doubtful_end())?;
         unspecified_if(new.dead_letters.is_none() && self.reopens_failure_in_stopped_route(&new))?;
         let has_new_filter = new.filter != old.filter;
-        unspecified_if(has_new_filter && self.depends_on_read_ahead(old, new.filter))?;
+        unspecified_if(has_new_filter && self.depends_on_read_ahead(old, &new))?;
 
         // The driver makes sure that a consumer has reached every message before the filter changes.
         if has_new_filter && old.has_had_consumer {
@@ -223,12 +201,13 @@ impl Model {
             subscription.snapshot = None;
             subscription.has_changed_filter = true;
         }
-        // Law 2: without a policy, the unsent dead letters are delivered again, because no state may lack an exit.
+        // Law 7: without a policy, the unsent dead letters are delivered again, because no state may lack an exit.
         if subscription.dead_letters.is_none() {
             for letter in std::mem::take(&mut subscription.unsent_letters) {
                 subscription.reopen(letter.place, topic);
             }
         }
+        self.note_named_topic(name);
         Ok(Answer::Done)
     }
 
@@ -238,18 +217,20 @@ impl Model {
         let mut messages = subscription.unsent_letters.iter().filter_map(|it| self.entry_at(subscription, it.place));
         subscription.route.is_some()
             && !self.is_running(subscription)
-            && messages.any(|(entry, it)| entry.state == State::Dead && subscription.filter.evaluate(it) != Some(true))
+            && messages.any(|(entry, it)| entry.state == State::Dead && subscription.verdict(it) != Some(true))
     }
 
     /// Whether a message's fate under a new filter depends on how far the leader has read ahead.
-    fn depends_on_read_ahead(&self, subscription: &Subscription, new: Filter) -> bool {
+    fn depends_on_read_ahead(&self, subscription: &Subscription, new: &Subscription) -> bool {
         let is_running = self.is_running(subscription);
         let mut open = self.entries_of(subscription).filter(|(_, entry, _)| !entry.is_settled());
         subscription.has_had_consumer
-            && open.any(|(_, _, content)| {
-                let old_result = subscription.filter.evaluate(content);
-                let is_skipped_first = is_running && content.is_due(self.now_ms) && old_result != Some(true);
-                old_result != new.evaluate(content) && !is_skipped_first
+            && open.any(|(_, entry, content)| {
+                // The driver lets the old filter pass a due message, or fail for it, before the change.
+                let old_verdict = subscription.verdict(content);
+                let is_reached = is_running && content.is_due(self.now_ms) && old_verdict != Some(true);
+                let is_decided = is_reached && !entry.has_retry();
+                old_verdict != new.verdict(content) && !is_decided
             })
     }
 
@@ -261,6 +242,23 @@ impl Model {
 
     pub(super) fn seek_to_end(&mut self, name: Name, end: LogEnd) -> Outcome {
         self.seek(name, |_| Some(end == LogEnd::Earliest))
+    }
+
+    /// Law 3: a seek to a time delivers the later messages again, and skips the older ones unless they are owed.
+    pub(super) fn seek_to_time(&mut self, name: Name, minutes_ago: u64, force: bool) -> Outcome {
+        let time_ms = self.now_ms.saturating_sub(minutes_ago * MINUTE_MS);
+        let mut later = BTreeSet::new();
+        for (place, message) in &self.topic(self.subscription(name)?.topic)?.messages {
+            // A dead letter has the publish time of its original, which the model doesn't know.
+            let earliest_ms = if message.content.letter.is_some() { 0 } else { message.appended_ms };
+            let is_near = earliest_ms < time_ms + MINUTE_MS && time_ms < message.seen_ms + MINUTE_MS;
+            unspecified_if(minutes_ago > 0 && is_near)?;
+            if minutes_ago > 0 && earliest_ms > time_ms {
+                later.insert(*place);
+            }
+        }
+        let owed = if force { Vec::new() } else { self.backlog(self.subscription(name)?) };
+        self.seek(name, |place| (later.contains(&place) || !owed.contains(&place)).then(|| later.contains(&place)))
     }
 
     /// Moves only the message's partition.
@@ -286,7 +284,7 @@ impl Model {
     }
 
     /// After a seek, the messages before the position are skipped, and all later ones are open with no attempts.
-    /// `is_later` returns `None` in a partition that isn't moved. A cancellation outlasts a seek.
+    /// `is_later` returns `None` for a message that stays as it is. A cancellation outlasts a seek.
     fn seek(&mut self, name: Name, is_later: impl Fn(Place) -> Option<bool>) -> Outcome {
         let (subscription, _) = self.subscription_with_topic(name)?;
         for (place, entry) in &mut subscription.entries {
@@ -331,64 +329,75 @@ impl Model {
         Ok(Answer::Done)
     }
 
-    /// A redrive reopens the message of each dead letter once, and marks the letter. A letter whose message is gone,
-    /// has expired, was skipped by a seek or still fails a route's condition is unavailable, and stays unmarked.
-    ///
-    /// The message must have the letter's publish time. So a routed copy of a letter is unavailable too, and so is a
-    /// letter from a deleted topic whose successor has the same data at that offset.
+    /// Law 6: a redrive reopens the message of each dead letter once, and marks the letter. If that message is gone,
+    /// has expired or was skipped, the subscription gets a copy instead. A letter stays unmarked, and is unavailable,
+    /// if a route's condition still fails for it, or if its copy would go to a keyed or compacted topic.
     pub(super) fn redrive(&mut self, name: Name) -> Outcome {
         let subscription = self.subscription(name)?;
         let policy = subscription.dead_letters.ok_or(Rejection::Refused("INVALID_ARGUMENT"))?;
         unspecified_if(!subscription.unsent_letters.is_empty() || !self.is_permitted(subscription))?;
         let source = self.topic(subscription.topic)?;
-        let mut redriven = BTreeMap::new();
+        let mut marked = Vec::new();
+        let mut reopened = BTreeSet::new();
+        let mut copies = Vec::new();
         let mut unavailable = 0;
-        for (letter_place, letter) in self.topic(policy.topic)?.messages.iter().filter(|(_, it)| !it.is_redriven) {
-            let Some(origin) = &letter.content.letter else { continue };
-            if origin.subscription != name || origin.topic != subscription.topic {
-                continue;
-            }
-            let original = source.messages.get(&origin.place).filter(|it| it.publish_number == letter.publish_number);
-            let Some((original, entry)) = original.zip(subscription.entries.get(&origin.place)) else {
-                unavailable += 1;
+        for (place, letter) in self.topic(policy.topic)?.messages.iter().filter(|(_, letter)| !letter.is_redriven) {
+            let origin = letter.content.letter.as_ref();
+            let Some(origin) = origin.filter(|it| it.subscription == name && it.topic == subscription.topic) else {
                 continue;
             };
-            let fails_again = subscription.route.is_some() && subscription.filter.evaluate(&original.content).is_none();
-            if entry.state == State::Dead && (fails_again || original.content.has_expired(self.now_ms)) {
+            let original = self.original_of(subscription, origin.place, letter);
+            let fails_again = subscription.route.is_some() && subscription.verdict(&letter.content).is_none();
+            if fails_again || (original.is_none() && (source.settings.is_keyed || source.settings.is_compacted)) {
                 unavailable += 1;
                 continue;
             }
-            // The manual doesn't cover a message that has been reopened in another way, or that has two letters.
-            let has_other_letter = redriven.insert(origin.place, *letter_place).is_some();
-            unspecified_if(entry.state != State::Dead || entry.is_end_uncertain || has_other_letter)?;
+
+            marked.push(*place);
+            if let Some(entry) = original {
+                // The manual doesn't cover a message that has been reopened in another way, or that has two letters.
+                unspecified_if(entry.state != State::Dead || entry.is_end_uncertain || !reopened.insert(origin.place))?;
+            } else {
+                let Content { data, key, kind, .. } = letter.content.clone();
+                let copy = Content { data, key, kind, redriven_to: Some((origin.topic, name)), ..Content::default() };
+                copies.push((Sender::Redrive(origin.place.partition % source.partition_count()), copy));
+            }
         }
+        unspecified_if(!copies.is_empty() && self.has_full_partition(subscription.topic))?;
 
         let (subscription, source) = self.subscription_with_topic(name)?;
-        for place in redriven.keys() {
-            subscription.reopen(*place, source);
+        source.incoming.extend(copies);
+        for place in reopened {
+            subscription.reopen(place, source);
         }
         let letters = self.topic_mut(policy.topic)?;
-        letters.has_redrive_marks |= !redriven.is_empty();
-        for place in redriven.values() {
+        for place in &marked {
             letters.mark_handled(*place);
             letters.messages.entry(*place).and_modify(|letter| letter.is_redriven = true);
         }
-        Ok(Answer::Redriven { redriven: u32::try_from(redriven.len()).unwrap_or(u32::MAX), unavailable })
+        Ok(Answer::Redriven { redriven: u32::try_from(marked.len()).unwrap_or(u32::MAX), unavailable })
     }
 
-    /// Law 3: a consumer that has handled a job must not hide that a deleted consumer has left the job unfinished.
-    pub(super) fn delete_subscription(&mut self, name: Name) -> Outcome {
+    /// The entry of a letter's message, if a redrive can reopen it. The message must have the letter's publish time,
+    /// which rules out a routed copy of a letter, and a message of a recreated topic.
+    fn original_of<'a>(&self, subscription: &'a Subscription, place: Place, letter: &Message) -> Option<&'a Entry> {
+        let original = self.topics[&subscription.topic].messages.get(&place)?;
+        let entry = subscription.entries.get(&place)?;
+        // A seek to a snapshot settles a message without skipping it.
+        let is_skipped = entry.state == State::Skipped(Skip::Start) && !subscription.has_lost_ends;
+        let is_same = original.publish_number == letter.publish_number;
+        (is_same && !is_skipped && !original.content.has_expired(self.now_ms)).then_some(entry)
+    }
+
+    /// Law 3: another subscription may have handled the owed jobs, so only a queue's last one needs no `force`.
+    pub(super) fn delete_subscription(&mut self, name: Name, force: bool) -> Outcome {
         let subscription = self.subscription(name)?;
-        let owed = self.entries_of(subscription).filter(|(place, _, content)| subscription.owes(*place, content));
-        let owed = Vec::from_iter(owed.map(|(place, ..)| place));
+        let settings = self.topic(subscription.topic)?.settings;
+        let owes = self.entries_of(subscription).any(|(place, _, content)| subscription.owes(place, content));
+        let has_other = self.subscriptions_of(subscription.topic).count() > 1;
+        refuse_if(settings.is_queue && owes && has_other && !force, "WOULD_DROP_MESSAGES")?;
 
         self.note_removable(subscription.topic);
-        let (_, topic) = self.subscription_with_topic(name)?;
-        if topic.settings.is_queue && topic.settings.unhandled != Unhandled::Drop {
-            for place in owed {
-                topic.messages.entry(place).and_modify(|message| message.is_abandoned |= message.is_handled);
-            }
-        }
         self.subscriptions.remove(&name);
         Ok(Answer::Done)
     }
@@ -415,7 +424,6 @@ impl Subscription {
         }
         if let Some(message) = topic.messages.get_mut(&place).filter(|_| entry.has_retry()) {
             message.is_handled = false;
-            message.is_abandoned = false;
         }
     }
 }

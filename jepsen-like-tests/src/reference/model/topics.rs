@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Answer, DAY_MS, HOUR_MS, MINUTE_MS, Model, Outcome, Partition, Rejection, Sender, TextKind, Topic, TopicSettings,
+    Answer, HOUR_MS, MINUTE_MS, Model, Outcome, Partition, Rejection, Sender, TextKind, Topic, TopicSettings, WEEK_MS,
     only_one_of, refuse_if, unspecified_if,
 };
 use crate::reference::operations::{Resource, TopicChange, TopicName, Unhandled};
 
 impl TopicSettings {
-    /// A new topic keeps its messages for seven days, unless it is keyed or compacted.
-    pub(crate) fn initial(is_keyed: bool, change: TopicChange) -> Self {
+    /// A new topic has a kept time of seven days, unless it is keyed.
+    pub(crate) fn initial(is_keyed: bool) -> Self {
         Self {
             is_keyed,
             is_queue: false,
@@ -19,8 +19,8 @@ impl TopicSettings {
             is_tiered: false,
             unhandled: Unhandled::Report,
             max_messages: None,
-            age_ms: (!is_keyed && change.compact != Some(true)).then_some(7 * DAY_MS),
-            acknowledged_ms: None,
+            age_ms: None,
+            acknowledged_ms: (!is_keyed).then_some(WEEK_MS),
         }
     }
 
@@ -32,7 +32,10 @@ impl TopicSettings {
         let old_age_ms = self.age_ms.filter(|_| !is_queue);
         // A topic that stops being a queue keeps its acknowledged messages again, and can't keep unhandled ones.
         let stops_being_queue = self.is_queue && !is_queue;
-        let old_acknowledged_ms = self.acknowledged_ms.filter(|_| !stops_being_queue);
+        // Law 8: the default kept time would override a longer limit, so it ends when another retention is chosen.
+        let chooses = change.age_minutes.or(change.max_messages).is_some() || is_queue || change.compact == Some(true);
+        let ends_default = chooses && self.acknowledged_ms == Some(WEEK_MS);
+        let old_acknowledged_ms = self.acknowledged_ms.filter(|_| !stops_being_queue && !ends_default);
         let old_unhandled = Some(self.unhandled).filter(|it| !stops_being_queue || *it != Unhandled::Keep);
         let acknowledged_ms = limit(change.acknowledged_minutes, MINUTE_MS, old_acknowledged_ms);
         let max_messages = limit(change.max_messages, 1, self.max_messages);
@@ -67,16 +70,9 @@ impl TopicSettings {
     }
 }
 
-impl Topic {
-    /// The highest count of removed unhandled jobs that the broker may show.
-    pub(crate) fn most_removed_unhandled(&self) -> u64 {
-        self.removed_unhandled + self.maybe_removed_unhandled
-    }
-}
-
 impl Model {
     pub(super) fn create_topic(&mut self, name: TopicName, is_keyed: bool, change: TopicChange) -> Outcome {
-        let settings = TopicSettings::initial(is_keyed, change).changed(change);
+        let settings = TopicSettings::initial(is_keyed).changed(change);
         let partitions = change.partitions.unwrap_or(1);
         unspecified_if(partitions == 0)?;
         let is_taken = self.topics.contains_key(&name);
@@ -96,11 +92,8 @@ impl Model {
             guesses: Vec::new(),
             key_partitions: BTreeMap::new(),
             deduplicates_until_ms: None,
-            removed_unhandled: 0,
-            maybe_removed_unhandled: 0,
-            has_had_record: false,
-            has_redrive_marks: false,
-            has_removed_as_log: false,
+            has_had_letter: false,
+            has_been_named: false,
         };
         self.topics.insert(name, topic);
         Ok(Answer::Done)
@@ -115,6 +108,9 @@ impl Model {
         unspecified_if(!topic.incoming.is_empty() && (settings.is_compacted || settings.is_tiered))?;
         // A schedule would stall in a topic that refuses its message.
         unspecified_if(settings.is_compacted && self.schedules.values().any(|it| it.topic == name))?;
+        unspecified_if(
+            self.subscriptions.values().any(|it| it.may_retry_for_ever(|to| to == name && settings.is_compacted)),
+        )?;
         // Dead letters with the same key would replace each other.
         let starts_compaction = settings.is_compacted && !topic.settings.is_compacted;
         let mut policies = self.subscriptions.values().filter_map(|subscription| subscription.dead_letters);
@@ -123,7 +119,10 @@ impl Model {
         let wanted = partitions.saturating_sub(topic.partition_count());
         let is_invalid = settings.check().is_err() || settings.is_keyed || compacts_letters;
         unspecified_if(wanted > 0 && is_invalid && self.check_room_for_partitions(wanted).is_err())?;
-        settings.check()?;
+        // A topic becomes a queue, or the reverse, only while it is empty.
+        let converts = settings.is_queue != topic.settings.is_queue;
+        unspecified_if(converts && self.may_receive(name))?;
+        only_one_of([settings.check(), refuse_if(converts && !topic.messages.is_empty(), "RESOURCE_UNUSABLE")])?;
         refuse_if(compacts_letters, "INVALID_ARGUMENT")?;
         // Partitions can be added but not removed, and a keyed topic keeps their number.
         refuse_if(partitions < topic.partition_count(), "INVALID_ARGUMENT")?;
@@ -139,12 +138,6 @@ impl Model {
         self.note_removable(name);
         self.forget_times_of_ends();
         let topic = self.topic_mut(name)?;
-        // A topic that is no longer a queue forgets its count some time after its last job is gone.
-        if topic.settings.is_queue && !settings.is_queue {
-            topic.has_removed_as_log |= topic.most_removed_unhandled() > 0;
-            topic.removed_unhandled = 0;
-            topic.maybe_removed_unhandled = 0;
-        }
         topic.settings = settings;
         if added > 0 {
             topic.partitions.resize(partitions as usize, Partition::default());
@@ -153,7 +146,7 @@ impl Model {
         Ok(Answer::Done)
     }
 
-    /// Law 5: no operation exceeds a limit or a quota, whichever call adds the partitions.
+    /// Law 10: no operation exceeds a limit or a quota, whichever call adds the partitions.
     fn check_room_for_partitions(&self, added: u32) -> Result<(), Rejection> {
         // Each node has a replica of each partition, because a cluster has one or three nodes.
         let total = added + self.topics.values().map(Topic::partition_count).sum::<u32>();

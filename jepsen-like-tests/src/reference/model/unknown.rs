@@ -7,9 +7,7 @@ impl Model {
     /// pass a message that the filter doesn't match, and a queue can then remove that message.
     pub(crate) fn is_unknown_because(&self, subscription: &Subscription, place: Place, reason: &str) -> bool {
         let Some((entry, content)) = self.entry_at(subscription, place) else { return reason == "not_found" };
-        let is_failing = entry.state == State::Open && subscription.takes(entry, content).is_none();
         match reason {
-            "failed" => entry.state == State::Skipped(Skip::Failed) || is_failing,
             // A seek to a snapshot skips a job again that has got another end since the snapshot.
             "handled_before" => {
                 entry.state == State::Skipped(Skip::Start) || (subscription.has_lost_ends && entry.is_end_uncertain)
