@@ -26,6 +26,7 @@ impl SimWorld {
             Scale { initial_voters: node, tier, zone_packet_ms: None, rereads_disks: false, ..self.scale.clone() };
         let disk = disk(node, scale.sync_ms.clone(), false, &self.trace);
         let machine = Machine(Arc::new(Mutex::new(MachineState {
+            disk_bytes: None,
             disk: disk.disk.clone(),
             config: config(node, &[node], &scale)?,
             number: node,
