@@ -80,11 +80,6 @@ impl OwedByAll {
         }
         union
     }
-
-    /// The offset up to which the answers of all holders are exact.
-    pub(crate) fn searched_end(&self) -> Offset {
-        self.holders.iter().map(|(_, owed)| owed.searched_end).fold(self.end, Offset::min)
-    }
 }
 
 impl Backlog {
