@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, eventually, post, shell};
+use crate::http::curl;
+use crate::support::{Cluster, eventually, shell};
 
 /// A topic's limits and its kept time.
 fn times(cluster: &Cluster, topic: &str) -> Value {
@@ -52,10 +53,22 @@ fn the_default_kept_time_stays_until_a_topic_chooses_another_rule() {
 }
 
 #[test]
-fn a_configured_age_is_a_limit_even_if_it_is_seven_days() {
-    let cluster = Cluster::start_with(1, &["--set", "retention.age_ms=7d"]);
-    post(&cluster.node(1).client, "topics", &json!({ "name": "orders" }));
-    assert_eq!(times(&cluster, "orders"), json!([{ "age": "7days" }, null]));
+fn a_duration_of_google_raises_the_kept_time_and_a_configured_age_is_a_limit() {
+    let cluster = Cluster::start(1);
+    let create_as_google = |name: &str, body: &str| {
+        curl(&cluster.node(1).client, &format!("projects/shop/topics/{name}"), &["-X", "PUT", "-d", body])
+    };
+    create_as_google("long", r#"{"messageRetentionDuration": "2592000s"}"#);
+    assert_eq!(times(&cluster, "shop.long"), default_times());
+    cluster.line("pub shop.long late --delay 29d").ok();
+    cluster.line("pub shop.long late --delay 31d").fails(1, &["retention of 30d"]);
+
+    cluster.reconfigure(1, &[("retention", "age_ms", Some("7d"))]);
+    cluster.line("topic create native").ok();
+    create_as_google("plain", "{}");
+    for topic in ["native", "shop.plain"] {
+        assert_eq!(times(&cluster, topic), json!([{ "age": "7days" }, null]), "{topic}");
+    }
 }
 
 #[test]

@@ -42,6 +42,9 @@ fn a_local_retention_is_set_declared_and_refused_where_it_has_no_effect() {
         topic(&cluster, "log")["kafka_settings"],
         json!({"remote.storage.enable": "true", "local.retention.bytes": "1024"})
     );
+    fs::write(cluster.user().home().join("r.toml"), "[[topic]]\nname = 'zero'\nlocal_retention_bytes = 0").unwrap();
+    run("quorate apply -f r.toml").ok();
+    assert_eq!(topic(&cluster, "zero")["local_retention"], json!({"bytes": 0}));
     for option in ["--keyed", "--compact"] {
         cluster.line(&format!("topic create other --local-retention 1d {option}")).fails(1, &["keyed or compacted"]);
     }

@@ -23,6 +23,25 @@ pub(super) fn unusable(facts: &Facts) -> Vec<Finding> {
     deleted.chain(ineffective).collect()
 }
 
+pub(super) fn converting(facts: &Facts) -> Vec<Finding> {
+    let finding = |(topic, loses_limit): (&String, &bool)| {
+        let (change, remedy) = if *loses_limit {
+            (
+                "keeps messages beyond 7 days while a subscription has yet to finish them",
+                "delete forgotten subscriptions. If 7 days are a deadline, set `--retention 167h` until then",
+            )
+        } else {
+            (
+                "loses its retention of acknowledged messages, because it has no subscription",
+                "set `--retention-acknowledged` again afterwards, if its messages may go after 7 days or more",
+            )
+        };
+        let cause = format!("once the upgrade is finished, topic {topic} {change}");
+        Subject::Topic(topic.clone()).found(Rule::RetentionWillChange, cause, remedy)
+    };
+    facts.converting_topics.iter().map(finding).collect()
+}
+
 pub(super) fn risky_dead_letters(facts: &Facts) -> Vec<Finding> {
     let finding = |name: &String, cause: String| {
         let remedy = format!("name another topic with `quorate subscription update {name} --dead-letter-topic TOPIC`");

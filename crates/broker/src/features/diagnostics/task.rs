@@ -60,9 +60,6 @@ struct SettledTotals {
 struct SampledBacklog {
     backlog: u64,
     in_flight: u64,
-    lost: u64,
-    /// No message of the backlog lies before this offset.
-    first_offset: u64,
 }
 
 /// The last count of each subscription's backlog, in each partition that this node leads.
@@ -107,7 +104,7 @@ async fn take_sample(broker: &Broker, sampler: &mut Sampler) -> Next {
 
     broker.cluster.metrics.forget_deleted_topics(&broker.cluster.map.current());
     sample_disk(broker, time_ms);
-    now.add_losses(previous.as_ref(), &broker.cluster, backlogs);
+    now.add_losses(previous.as_ref(), &broker.cluster);
     if let Some(previous) = previous.as_ref() {
         backlogs.count(broker, &now).await;
         activity.add(time_ms, now.since(previous, &broker.cluster, backlogs));
@@ -183,15 +180,13 @@ impl Counters {
     }
 
     /// Records the messages that subscriptions have lost to retention since the previous sample.
-    fn add_losses(&self, earlier: Option<&Self>, cluster: &Cluster, backlogs: &Backlogs) {
+    fn add_losses(&self, earlier: Option<&Self>, cluster: &Cluster) {
         let losses = &cluster.forecasts.losses;
         for (pair, lost) in self.lost.iter().filter(|(_, lost)| **lost > 0) {
             let subscription = self.map.subscription_by_id(pair.1);
             let is_new = subscription.is_some_and(|it| it.created_ms + 3 * SAMPLE_MS > cluster.env.wall_clock_ms());
             let before = earlier.and_then(|it| it.lost.get(pair).copied()).unwrap_or(if is_new { 0 } else { *lost });
-            let has_filter = subscription.is_some_and(|it| !it.filter.is_empty());
-            let is_loss = *lost > before && (!has_filter || backlogs.may_have_matched(cluster, pair, before));
-            if let Some(now) = cluster.retention_of(pair.0).filter(|_| is_loss) {
+            if let Some(now) = cluster.retention_of(pair.0).filter(|_| *lost > before) {
                 // If the retention has just changed, the stricter of the old and the new setting has caused the loss.
                 let topic = earlier.zip(subscription).and_then(|(earlier, it)| earlier.map.topic_by_id(it.topic));
                 let retention = topic.map(|it| it.retention).filter(|it| !now.is_stricter_than(it)).unwrap_or(now);
@@ -229,8 +224,7 @@ impl Counters {
                 let is_new = earlier.map.subscription_by_id(subscription.id).is_none();
                 let before =
                     earlier.settled.get(&pair).copied().unwrap_or(if is_new { SettledTotals::default() } else { now });
-                let SampledBacklog { backlog, in_flight, .. } =
-                    backlogs.counted.get(&pair).copied().unwrap_or_default();
+                let SampledBacklog { backlog, in_flight } = backlogs.counted.get(&pair).copied().unwrap_or_default();
                 let numbers = Numbers {
                     published: 0.0,
                     acknowledged: rate(now.acknowledged, before.acknowledged),
@@ -265,22 +259,12 @@ impl Counters {
 }
 
 impl Backlogs {
-    /// Whether retention may have removed a message that matches the subscription's filter, since the subscription's
-    /// counter of lost messages had the value `lost`. Always `false` on a follower, because only the leader evaluates
-    /// filters.
-    fn may_have_matched(&self, cluster: &Cluster, pair: &Pair, lost: u64) -> bool {
-        let group = cluster.router.groups().get(pair.0).filter(|group| group.leadership().is_self);
-        let counted = self.counted.get(pair).filter(|it| it.lost <= lost);
-        group.is_some_and(|group| counted.is_none_or(|it| it.first_offset < offsets(&group).log_start_offset))
-    }
-
     async fn count(&mut self, broker: &Broker, counters: &Counters) {
         let mut pairs: Vec<Pair> = counters.settled.keys().copied().collect();
         pairs.retain(|(group, _)| leads(&broker.cluster, *group));
         self.counted.retain(|pair, _| pairs.binary_search(pair).is_ok());
         broker.cluster.forecasts.subscriptions.retain(|pair| pairs.binary_search(pair).is_ok());
-        let leadership = |group| Some(broker.cluster.router.groups().get(group)?.leadership());
-        broker.dispatch.lane_blocks.retain(|group| leadership(group).filter(|it| it.is_self).map(|it| it.term));
+        broker.dispatch.scans.prune(&broker.cluster);
 
         let done = self.next.take().map_or(0, |next| pairs.partition_point(|pair| *pair < next));
         pairs.rotate_left(done);
@@ -306,12 +290,7 @@ async fn count_one(broker: &Broker, map: &ClusterMap, pair: Pair) -> Option<(Pai
     if let Some(sample) = status.sample.as_ref().filter(|_| !map.is_importing(partition.topic)) {
         broker.cluster.forecasts.subscriptions.add(pair, sample, broker.cluster.retention_of(pair.0)?);
     }
-    let known = status.sample.filter(|it| it.scheduled.is_none() && !status.accuracy.may_be_more);
-    let first_offset = known.map_or(0, |it| if it.due == 0 { status.end_offset } else { it.position });
-    let backlog = status.backlog_messages;
-    let in_flight = status.in_flight_messages;
-    let lost = status.lost_total;
-    Some((pair, SampledBacklog { backlog, in_flight, lost, first_offset }))
+    Some((pair, SampledBacklog { backlog: status.backlog_messages, in_flight: status.in_flight_messages }))
 }
 
 fn leads(cluster: &Cluster, group: GroupId) -> bool {

@@ -269,7 +269,7 @@ impl Session {
         check_deletable(&self.cluster, &name, deadline).await?;
         let map = self.cluster.fresh_map(deadline).await;
         let mut deleted = v1::DeleteTopicResponse::default();
-        let subscriptions = map.topic(name.as_str()).into_iter().flat_map(|topic| map.subscriptions_of(topic.id));
+        let subscriptions = map.topic(name.as_str()).into_iter().flat_map(|topic| map.consumers_of(topic.id));
         for it in subscriptions.filter(|it| self.caller.sees_subscription(&map, it)) {
             let names = if map.routes.contains_key(&it.id) { &mut deleted.routes } else { &mut deleted.subscriptions };
             names.push(it.name.to_string());
