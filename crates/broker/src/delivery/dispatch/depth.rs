@@ -86,14 +86,14 @@ impl<'a> Depth<'a> {
             sample.age = sample.age.max(Some(Duration::from_millis(now_ms.saturating_sub(since_ms))));
         }
 
-        if let Some((lowest, _)) = lowest(&self.due) {
+        if let Some(lowest) = lowest(&self.due) {
             sample.position = lowest.get();
             sample.retention_used =
                 cluster.retention_used(group, lowest, cluster.message_times.of(group, lowest).await?);
         }
 
-        if let Some((offset, lane)) = lowest(&self.waiting) {
-            let lowest = self.backlog.position_of(led, lane, offset).await?;
+        if let Some(offset) = lowest(&self.waiting) {
+            let lowest = self.backlog.position_of(led, offset).await?;
             let LanePosition { due_ms, offset } = self.most_at_risk(led, lowest).await?;
             let retention_used = cluster.retention_used(group, offset, cluster.message_times.of(group, offset).await?);
             let due_in = Duration::from_millis(due_ms.saturating_sub(now_ms));
@@ -120,7 +120,7 @@ impl<'a> Depth<'a> {
     }
 }
 
-/// The lowest offset of all lanes, and its lane.
-fn lowest(lanes: &BTreeMap<Lane, OffsetSet>) -> Option<(Offset, Lane)> {
-    lanes.iter().filter_map(|(lane, offsets)| Some((offsets.first()?, *lane))).min()
+/// The lowest offset of all lanes.
+fn lowest(lanes: &BTreeMap<Lane, OffsetSet>) -> Option<Offset> {
+    lanes.values().filter_map(OffsetSet::first).min()
 }

@@ -57,8 +57,6 @@ pub(super) struct LaneScan {
     first_owed: LanePosition,
     /// The highest position of a message that was found unsettled.
     pub(super) last: LanePosition,
-    /// The last result of [`LaneScan::position_of`].
-    looked_up: LanePosition,
 }
 
 /// A pass over the index that searches for new messages.
@@ -89,10 +87,10 @@ impl<'a> LaneReader<'a> {
         Some(rows.into_iter().map(|(place, _)| place).collect())
     }
 
-    /// Reads about `bytes` of the log, and returns the records from an offset on.
-    async fn records(&mut self, from: Offset, bytes: u64) -> Option<impl Iterator<Item = (Offset, Record)> + use<>> {
+    /// Reads the next records of the log from an offset on.
+    async fn records(&mut self, from: Offset) -> Option<impl Iterator<Item = (Offset, Record)> + use<>> {
         self.spend()?;
-        let stored = self.led.group.read_uncommitted(from, bytes).await.ok()?;
+        let stored = self.led.group.read_uncommitted(from, DISPATCH_READ_BYTES).await.ok()?;
         let partition = self.led.id;
         let batches = stored.into_iter().map_while(move |batch| records(&batch, partition).ok());
         Some(batches.flatten().filter(move |(offset, _)| *offset >= from))
@@ -115,7 +113,6 @@ impl LaneScan {
             is_current: false,
             first_owed: LanePosition::LAST,
             last: LanePosition::FIRST,
-            looked_up: LanePosition::LAST,
         }
     }
 
@@ -208,7 +205,7 @@ impl LaneScan {
     /// Searches the next part of the log before `end` for messages of this lane.
     async fn search_log(&mut self, reader: &mut LaneReader<'_>, end: Offset) -> Option<()> {
         let from = self.searched_end;
-        for (offset, record) in reader.records(from, DISPATCH_READ_BYTES).await?.take_while(|(at, _)| *at < end) {
+        for (offset, record) in reader.records(from).await?.take_while(|(at, _)| *at < end) {
             if Lane::of(&record) == Some(self.lane) {
                 // The true position is later if the message was already due at its append.
                 self.add(LanePosition { due_ms: record.options.deliver_at_ms, offset }, false);
@@ -288,15 +285,6 @@ impl LaneScan {
     /// Restarts the search of [`LaneScan::first_of`], because messages that the holder passed may be owed now.
     pub(super) fn forget_first(&mut self) {
         self.first_owed = LanePosition::FIRST;
-    }
-
-    /// The position of a message that isn't due yet.
-    pub(super) async fn position_of(&mut self, reader: &mut LaneReader<'_>, offset: Offset) -> Option<LanePosition> {
-        if self.looked_up.offset != offset {
-            let (_, record) = reader.records(offset, 1).await?.next()?;
-            self.looked_up = LanePosition { due_ms: record.options.deliver_at_ms, offset };
-        }
-        Some(self.looked_up)
     }
 }
 

@@ -20,6 +20,7 @@ use super::standing::Standing;
 use super::verdicts::{Goal, Searchers, Verdicts};
 use crate::log::led_partition::LedPartition;
 use crate::log::read::filtering::Selector;
+use crate::routing::batch_parts::records;
 use crate::routing::cluster::Cluster;
 
 /// The memory for a node's verdicts, of which each scan gets an equal part. A verdict takes about a bit, and runs of
@@ -54,6 +55,8 @@ struct Scan {
     readable: Readable,
     lanes: BTreeMap<Lane, LaneScan>,
     verdicts: Option<Arc<Verdicts>>,
+    /// The last result of [`Backlog::position_of`].
+    looked_up: Option<LanePosition>,
 }
 
 /// The readable messages of a range. They are cached, because listing those of a compacted log takes time for each.
@@ -311,9 +314,16 @@ impl Backlog {
         self.scan.lock().await.lanes.get_mut(&lane)?.first_of(&mut LaneReader::new(led, until), owed).await
     }
 
-    /// The position of a lane's message that isn't due yet; `None` if it can't be read.
-    pub(crate) async fn position_of(&self, led: &LedPartition<'_>, lane: Lane, offset: Offset) -> Option<LanePosition> {
-        let mut reader = LaneReader::new(led, Instant::now());
-        self.scan.lock().await.lanes.get_mut(&lane)?.position_of(&mut reader, offset).await
+    /// The position of a message that isn't due yet; `None` if it can't be read.
+    pub(crate) async fn position_of(&self, led: &LedPartition<'_>, offset: Offset) -> Option<LanePosition> {
+        if let Some(known) = self.scan.lock().await.looked_up.filter(|known| known.offset == offset) {
+            return Some(known);
+        }
+        // The scan stays unlocked during the read, which may have to wait for the tier.
+        let stored = led.group.read(offset, 1).await.ok()?;
+        let (_, record) = records(stored.first()?, led.id).ok()?.find(|(at, _)| *at == offset)?;
+        let place = LanePosition { due_ms: record.options.deliver_at_ms, offset };
+        self.scan.lock().await.looked_up = Some(place);
+        Some(place)
     }
 }
