@@ -1,5 +1,5 @@
-//! Conservation: a subscription counts each message once, as acknowledged, filtered out, failed, expired, dead-lettered
-//! or lost, or has it in its backlog. The counters agree with what the clients saw.
+//! Conservation: a subscription counts each message once, as acknowledged, filtered out, expired, dead-lettered or
+//! lost, or has it in its backlog. The counters agree with what the clients saw.
 
 use std::collections::BTreeSet;
 
@@ -58,16 +58,11 @@ fn of_clients(operations: &Operations<'_>, place: (&str, u32), counters: &Counte
     {
         problems.push(format!("the dead-letter topic has {letters} messages"));
     }
-    let has_filter = deliveries.subscriptions.get(place.0).is_some_and(|it| it.region.is_some());
-    // The filter fails for a message without a region, and doesn't match one of another region.
-    let sent = operations.publishes.values().filter(|it| has_filter && it.partition == place.1);
-    let (without, with): (Vec<_>, Vec<_>) = sent.map(|it| it.terms.region.as_deref()).partition(Option::is_none);
-    let others =
-        with.into_iter().filter(|region| deliveries.subscriptions.get(place.0).is_some_and(|it| !it.wants(*region)));
-    let others = others.count() as u64;
-    let without = without.len() as u64;
-    if counters.filtered > others || counters.failed > without {
-        problems.push(format!("the filter excludes at most {others} messages, and fails for at most {without}"));
+    let subscription = deliveries.subscriptions.get(place.0);
+    let sent = operations.publishes.values().filter(|it| it.partition == place.1);
+    let others = sent.filter(|sent| subscription.is_some_and(|it| !it.wants(sent.terms.region.as_deref()))).count();
+    if counters.filtered > others as u64 {
+        problems.push(format!("the filter excludes at most {others} messages"));
     }
     problems
 }
@@ -98,12 +93,12 @@ mod tests {
     fn every_message_is_counted_once() {
         let one = Counters { acknowledged: 1, ..Counters::default() };
         for (log, counters, expected) in [
-            (0..2, Counters { failed: 1, ..one }, 0),
+            (0..2, Counters { filtered: 1, ..one }, 0),
             (0..2, Counters { backlog: 1, ..one }, 0),
             (2..2, Counters { lost: 1, ..one }, 0),
             (0..2, one, 1),
             (2..2, one, 1),
-            (0..2, Counters { failed: 1, expired: 1, ..one }, 1),
+            (0..2, Counters { filtered: 1, expired: 1, ..one }, 1),
             (0..2, Counters { lost: 1, ..one }, 1),
         ] {
             assert_eq!(complaints(script(), log, counters, None), expected, "{counters:?}");
@@ -120,12 +115,12 @@ mod tests {
     #[test]
     fn a_message_is_counted_under_its_own_outcome() {
         let one = Counters { acknowledged: 1, ..Counters::default() };
-        let failed = Counters { failed: 1, ..one };
+        let expired = Counters { expired: 1, ..one };
         let filtered = Counters { filtered: 1, ..one };
         assert_eq!(complaints(script(), 0..2, Counters { acknowledged: 2, ..one }, None), 1);
-        assert_eq!(complaints(script(), 0..2, filtered, None), 1);
-        assert_eq!(complaints(script(), 0..2, filtered, Some(failed)), 1);
-        assert_eq!(complaints(script(), 0..2, failed, Some(failed)), 0);
+        assert_eq!(complaints(script(), 0..2, Counters { filtered: 3, ..one }, None), 2);
+        assert_eq!(complaints(script(), 0..2, filtered, Some(expired)), 1);
+        assert_eq!(complaints(script(), 0..2, expired, Some(expired)), 0);
         let read = || script().remark(Action::DeadLetters { seen: Vec::new(), why: String::new() });
         assert_eq!(complaints(read(), 0..2, Counters { dead_lettered: 1, ..one }, None), 1);
     }

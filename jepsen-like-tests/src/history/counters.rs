@@ -12,8 +12,6 @@ pub struct Counters {
     pub acknowledged: u64,
     /// Not matched by the filter.
     pub filtered: u64,
-    /// Skipped, because the filter or the route failed.
-    pub failed: u64,
     /// Expired.
     pub expired: u64,
     /// Dead-lettered.
@@ -26,7 +24,7 @@ impl Counters {
     /// The messages of all outcomes.
     #[must_use]
     pub fn sum(&self) -> u64 {
-        self.backlog + self.acknowledged + self.filtered + self.failed + self.expired + self.dead_lettered + self.lost
+        self.backlog + self.acknowledged + self.filtered + self.expired + self.dead_lettered + self.lost
     }
 
     pub(crate) fn of(numbers: &SubscriptionNumbers, skipped: SkippedTotals) -> Self {
@@ -34,7 +32,6 @@ impl Counters {
             backlog: numbers.backlog_messages,
             acknowledged: numbers.acknowledged_total,
             filtered: skipped.filtered,
-            failed: skipped.failed,
             expired: skipped.expired,
             dead_lettered: numbers.dead_lettered_total,
             lost: numbers.lost_total,

@@ -1,6 +1,6 @@
 //! The `routes` workload: one route copies a topic, and another distributes it over two topics while its strategy
-//! changes. Each must forward every message exactly once, and the copy must keep each partition's order. Two more
-//! routes have expressions that fail for some messages, which must be counted or become dead letters.
+//! changes. Each must forward every message exactly once, and the copy must keep each partition's order. A third
+//! route has expressions that fail for some messages, which must become dead letters.
 
 use std::time::Duration;
 
@@ -21,9 +21,7 @@ const SPREAD: [(&str, u32); 2] = [("left", 1), ("right", 1)];
 const SELECTED: (&str, u32) = ("selected", 1);
 const REJECTED: (&str, u32) = ("rejected", 1);
 
-/// Routes to [`SELECTED`] that take the key `a`, filter out messages without a key, and fail for `b` and `c`. Only the
-/// second has a dead-letter topic.
-const SKIPPING: &str = "skipping";
+/// A route to [`SELECTED`] that takes the key `a`, filters out messages without a key, and fails for `b` and `c`.
 const REJECTING: &str = "rejecting";
 
 /// The metadata group, and the partitions of all topics.
@@ -54,12 +52,12 @@ fn spreading(strategy: RouteStrategy) -> Route {
     Route { strategy, ..Route::new("spreading", SOURCE.0, SPREAD.map(|(topic, _)| topic)) }
 }
 
-fn selecting(name: &str, dead_letter_topic: Option<&str>) -> Route {
+fn rejecting() -> Route {
     Route {
         filter: "{'': false, 'a': true, 'b': true}[ordering_key]".to_owned(),
         ordering_key: "{'a': 'a'}[ordering_key]".to_owned(),
-        dead_letter_topic: dead_letter_topic.map(str::to_owned),
-        ..Route::new(name, SOURCE.0, [SELECTED.0])
+        dead_letter_topic: Some(REJECTED.0.to_owned()),
+        ..Route::new(REJECTING, SOURCE.0, [SELECTED.0])
     }
 }
 
@@ -70,8 +68,7 @@ async fn create(course: RunState) -> Result<(), ClientError> {
             TopicSpec { partitions: Some(partitions), replication_factor: Some(REPLICAS), ..TopicSpec::named(name) };
         client.topics().create_if_missing(spec).await?;
     }
-    let forwarding = [Route::new("copying", SOURCE.0, [COPY.0]), spreading(RouteStrategy::First)];
-    for route in forwarding.into_iter().chain([selecting(SKIPPING, None), selecting(REJECTING, Some(REJECTED.0))]) {
+    for route in [Route::new("copying", SOURCE.0, [COPY.0]), spreading(RouteStrategy::First), rejecting()] {
         match client.routes().create(route, Some(Start::Earliest)).await {
             Err(error) if !error.is(Reason::SubscriptionExists) => return Err(error),
             _ => {}
@@ -158,7 +155,7 @@ async fn read_finally(course: RunState) {
     }
 }
 
-/// Records the counters of all routes, and compares the topics of the selecting routes with the source.
+/// Records the counters of all routes, and compares the topics of the rejecting route with the source.
 async fn check_outcomes(course: &RunState, source: &[ReceivedMessage]) {
     let with_key = |keys: &'static [&str]| {
         source.iter().filter(move |it| keys.iter().any(|key| it.ordering_key == key.as_bytes()))
@@ -167,18 +164,17 @@ async fn check_outcomes(course: &RunState, source: &[ReceivedMessage]) {
         let count = |keys| with_key(keys).filter(|it| it.partition == partition).count() as u64;
         let selected = Counters { acknowledged: count(&["a"]), filtered: count(&[""]), ..Counters::default() };
         Some(match route {
-            SKIPPING => Counters { failed: count(&["b", "c"]), ..selected },
             REJECTING => Counters { dead_lettered: count(&["b", "c"]), ..selected },
             _ => Counters { acknowledged: count(&["", "a", "b", "c"]), ..Counters::default() },
         })
     };
-    counting::record(course, "f1", SOURCE.0, &["copying", "spreading", SKIPPING, REJECTING], &expect).await;
+    counting::record(course, "f1", SOURCE.0, &["copying", "spreading", REJECTING], &expect).await;
 
     let sorted = |mut texts: Vec<String>| {
         texts.sort();
         texts
     };
-    let selected = with_key(&["a"]).chain(with_key(&["a"])).map(text).collect();
+    let selected = with_key(&["a"]).map(text).collect();
     let rejected = with_key(&["b", "c"]).map(text).collect();
     for (topic, expected) in [(SELECTED.0, sorted(selected)), (REJECTED.0, sorted(rejected))] {
         let until = Instant::now() + LAST_TIMEOUT;

@@ -5,7 +5,7 @@ pub(super) mod controls;
 pub(super) mod dead_letters;
 pub(super) mod details;
 pub(super) mod owners;
-mod redrive;
+pub(crate) mod redrive;
 pub(super) mod retry;
 mod row;
 mod seek;
@@ -27,6 +27,7 @@ use quorate_client::{
     Client, DeadLetterPolicy, DeliveryControls, Reason, RetryPolicy, SubscriptionSpec, SubscriptionUpdate,
     Subscriptions,
 };
+use quorate_model::access::is_redrive;
 use quorate_model::period::parse_duration;
 use row::{Row, describe, report};
 use serde::Serialize;
@@ -187,10 +188,11 @@ impl SubscriptionCommand {
         match self {
             SubscriptionCommand::Create(create) => create.run(&client, output).await,
             SubscriptionCommand::Ls { topic, status } => {
-                let listed = match topic {
+                let mut listed = match topic {
                     Some(topic) => subscriptions.list_of(topic).await?,
                     None => subscriptions.list().await?,
                 };
+                listed.retain(|subscription| !is_redrive(&subscription.name));
                 if *status {
                     return status::list(&subscriptions, &listed, output).await;
                 }

@@ -4,6 +4,7 @@
 mod controls;
 mod dead_letters;
 mod redrive;
+pub(crate) mod removal;
 mod seek;
 mod snapshot;
 mod start;
@@ -126,13 +127,11 @@ impl Session {
             None => SubscriptionCommand::Create(new),
         };
         let command = command.with_settings(controls, settings);
-        let before = self.cluster.map.current();
         let MetaReply::SubscriptionCreated { subscription, .. } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
 
         let shown = self.shown_subscription(&subscription, deadline).await?;
-        self.begin_new_records(&before, topic.id, deadline).await;
         self.take_unhandled(&subscription, deadline).await;
         Ok(v1::CreateSubscriptionResponse { subscription: Some(shown) })
     }
@@ -244,14 +243,12 @@ impl Session {
         };
 
         let command = command.with_settings(controls, settings);
-        let before = self.cluster.map.current();
         let MetaReply::SubscriptionUpdated { subscription } = self.change_as_owner(&command, adopt, deadline).await?
         else {
             return Err(ApiError::unexpected_reply());
         };
 
         let shown = self.shown_subscription(&subscription, deadline).await?;
-        self.begin_new_records(&before, subscription.topic, deadline).await;
         Ok(v1::UpdateSubscriptionResponse { subscription: Some(shown) })
     }
 
@@ -260,8 +257,10 @@ impl Session {
         request: v1::DeleteSubscriptionRequest,
         deadline: Deadline,
     ) -> Result<v1::DeleteSubscriptionResponse, ApiError> {
-        let v1::DeleteSubscriptionRequest { name, request_id } = request;
-        let command = MetaCommand::DeleteSubscription { request_id, name: SubscriptionName::parse(&name)? };
+        let v1::DeleteSubscriptionRequest { name, request_id, force } = request;
+        let name = SubscriptionName::parse(&name)?;
+        self.check_subscription_deletion(&name, force, deadline).await?;
+        let command = MetaCommand::DeleteSubscription { request_id, name };
         let MetaReply::SubscriptionDeleted { version, .. } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };

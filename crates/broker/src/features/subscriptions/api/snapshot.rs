@@ -58,7 +58,7 @@ impl Session {
         Ok(v1::SnapshotSubscriptionResponse { snapshot })
     }
 
-    async fn snapshot_in(
+    pub(super) async fn snapshot_in(
         &self,
         partition: &Partition,
         subscription: &SubscriptionInfo,
