@@ -131,6 +131,7 @@ impl Symptom {
                 kafka_clients::refused(facts),
                 nodes::versions(facts),
                 nodes::held_upgrade(facts),
+                settings::converting(facts),
                 schedules::failing(facts),
                 schedules::time_zones(facts),
             ]

@@ -43,6 +43,9 @@ impl Session {
         facts.tiers = topics.iter().flat_map(|topic| tier_facts(topic, reports)).collect();
         facts.ineffective_settings =
             topics.iter().map(|it| (it.name.to_string(), map.kafka_settings(it.id).ineffective(it))).collect();
+        let converting = topics.iter().filter_map(|topic| Some((topic, map.converted_settings(topic)?)));
+        facts.converting_topics =
+            converting.map(|(topic, new)| (topic.name.to_string(), new.retention != topic.retention)).collect();
         facts.deleted_schemas = with_deleted_schema(map, topics.iter().map(|it| it.name.as_str()));
         facts.dead_letters = dead_letters(map, topics, reports);
         facts.stuck_sagas = topics.iter().map(|it| (it.name.to_string(), reports.stuck_sagas(it.id))).collect();
