@@ -146,7 +146,8 @@ async fn create(course: &RunState, role: Role, ordered: bool) -> Result<(), Clie
         topic: dead_letters::TOPIC.to_owned(),
         max_delivery_attempts: Some(attempts),
     });
-    let filter = role.region.map(|region| format!("attributes[\"{REGION}\"] == \"{region}\""));
+    // Without `has`, a leader of 0.5.0 would skip a message that has no region, and not count it as filtered out.
+    let filter = role.region.map(|region| format!("has(attributes.{REGION}) && attributes.{REGION} == '{region}'"));
     let spec = SubscriptionSpec {
         start: Some(Start::Earliest),
         ack_deadline: Some(ACK_DEADLINE),
