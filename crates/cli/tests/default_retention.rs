@@ -93,7 +93,8 @@ fn copies_have_the_default_kept_time_unless_they_lack_the_subscriptions() {
         &source,
         source.user().home(),
         "quorate topic create orders; quorate subscription create billing --topic orders; quorate pub orders first
-         quorate ledger keygen example.com/test --file k.key; quorate ledger run orders --store ledger --key k.key --once
+         quorate ledger keygen example.com/test --file k.key
+         quorate ledger run orders --store ledger --key k.key --once
          quorate backup create backup; quorate restore backup --topic orders --as renamed
          quorate topic delete orders --yes; quorate restore backup --topic orders",
     );

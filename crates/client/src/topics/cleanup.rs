@@ -132,7 +132,7 @@ impl Topics {
 
     /// Makes the following creations and updates set the age at which a message that no subscription needs is removed.
     /// In a topic that is no queue, the message also stays while a subscription needs an earlier one. `None` means
-    /// 1 hour in a queue. Otherwise it means never, except in a new topic with the default retention, which gets 7 days.
+    /// 1 hour in a queue. Otherwise it means never, but a new topic with the default retention gets 7 days.
     #[must_use]
     pub fn with_acknowledged_retention(mut self, age: Option<Duration>) -> Self {
         self.options.acknowledged_retention = Some(age);

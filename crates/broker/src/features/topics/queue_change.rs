@@ -42,9 +42,10 @@ impl Session {
         // A leader with an older map would close the bitmap again.
         self.cluster.wait_for_all_maps(deadline).await;
         let command = PartitionCommand::Cleanup(CleanupStep::Jobs(JobsStep::Record(true))).encode();
+        let router = &self.cluster.router;
         let begin = |partition: Partition| {
             let command = command.clone();
-            async move { _ = self.cluster.router.execute(partition.target(), command, Routing::Forward, deadline).await }
+            async move { _ = router.execute(partition.target(), command, Routing::Forward, deadline).await }
         };
         stream::iter(Partition::all(topic).unwrap_or_default()).for_each_concurrent(PEER_CALLS_AT_ONCE, begin).await;
     }

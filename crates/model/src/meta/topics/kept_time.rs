@@ -56,7 +56,7 @@ impl TopicSettings {
 }
 
 impl ClusterMap {
-    /// The settings that a topic gets when the cluster reaches [`KEPT_TIME_LEVEL`], if they differ from its present ones.
+    /// The settings that a topic gets when the cluster reaches [`KEPT_TIME_LEVEL`], if that changes them.
     pub fn converted_settings(&self, topic: &TopicState) -> Option<TopicSettings> {
         if self.level >= KEPT_TIME_LEVEL || topic.name.is_of_system() {
             return None;

@@ -227,8 +227,8 @@ pub(super) const KEYS: &[Key] = &[
         name: "retention.age_ms",
         kind: Kind::Integer { min: 0, max: 36_500 * 86_400_000 },
         default: Some("7d"),
-        about: "If set, the limit on age of new topics, except keyed ones; 0: they keep everything. If unset, they keep a \
-                message for 7 days, and then while a subscription owes it. Give all nodes the same value.",
+        about: "If set, the limit on age of new topics, except keyed ones; 0: they keep everything. If unset, they keep \
+                a message for 7 days, and then while a subscription owes it. Give all nodes the same value.",
     },
     Key {
         name: "retention.expire_without_subscriber",
