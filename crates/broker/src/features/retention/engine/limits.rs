@@ -38,8 +38,11 @@ impl Work {
         let Some((node, reserve)) = group.voter_with_short_disk().filter(|_| !topic.name.is_of_system()) else {
             return limits;
         };
+        let is_held_by_group = matches!(self.blocked, Some((Blocker::Group(_), _)));
         let exempt = match self.settled {
             _ if map.cleanup(topic.id).is_queue => self.exempt,
+            // The group holds the oldest segment beyond its kept time, so the whole log is its backlog.
+            _ if is_held_by_group => Exempt::default(),
             Some(end) if self.needed_by.is_some() => {
                 let bytes = group.look(|machine| machine.retained().bytes_before(end)).unwrap_or(0);
                 Exempt { end, bytes, counted: None }
@@ -47,7 +50,9 @@ impl Work {
             _ => return limits,
         };
         let subscription = match &self.needed_by {
-            Some(Blocker::Subscription(name)) => map.subscription(name).map(|subscription| subscription.id),
+            Some(Blocker::Subscription(name)) if !is_held_by_group => {
+                map.subscription(name).map(|subscription| subscription.id)
+            }
             _ => None,
         };
         let bytes = reserve / BACKLOGS_PER_RESERVE / u64::from(topic.partition_count().max(1));
