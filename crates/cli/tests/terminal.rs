@@ -161,6 +161,7 @@ quorate subscription create second --topic jobs; printf '[[topic]]\\nname = \"jo
 
     // The jobs of a queue's only subscription stay for the next one.
     assert!(!answer("n", "subscription delete workers").contains("Continue?"));
+    assert!(answer("n", "topic delete jobs").contains("2 messages that no subscription takes"));
     cluster.line("subscription create again --topic jobs").ok();
     assert_eq!(backlog("again"), 2);
     cluster.line("subscription seek again --to 2999-01-01T00:00:00Z --yes").ok();

@@ -65,8 +65,10 @@ async fn unread(client: &Client, removal: Removal<'_>) -> Result<Vec<String>, Cl
     for (name, count) in &preview.subscriptions {
         lines.push(format!("{bound}{} of subscription {name}", counted(*count, "unread message")));
     }
-    if preview.owed_messages > preview.subscriptions.values().sum() {
-        lines.push("unread messages of subscriptions that you may not see".to_owned());
+    let others = preview.owed_messages.saturating_sub(preview.subscriptions.values().sum());
+    if others > 0 {
+        let messages = counted(others, "message");
+        lines.push(format!("{messages} that no subscription takes, or only one that you may not see"));
     }
     for (name, count) in &preview.consumer_groups {
         lines.push(format!("{} of consumer group {name}", counted(*count, "unread message")));

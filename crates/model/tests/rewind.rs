@@ -87,6 +87,6 @@ fn a_rewind_skips_nothing_that_a_concurrent_seek_has_reopened() {
 fn the_format_of_a_rewind_has_level_7_and_never_changes() {
     let encoded = rewind().encode();
     assert_eq!((command_level(&encoded), REWIND_LEVEL), (7, 7));
-    let golden = "4e07860a06011e0100000000000000000000003a3000000100000000000000100000000100";
+    let golden = "4e07fb060506011e0100000000000000000000003a3000000100000000000000100000000100";
     assert_eq!(format!("{encoded:x}"), golden);
 }

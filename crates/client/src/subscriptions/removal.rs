@@ -33,7 +33,8 @@ pub enum Removal<'a> {
 pub struct RemovalPreview {
     /// The messages that would be deleted from the topic. 0 for a subscription.
     pub messages: u64,
-    /// The messages that would be deleted or skipped, although at least one subscription has yet to finish them.
+    /// The messages that would be deleted or skipped, although at least one subscription has yet to finish them. For a
+    /// queue, this includes the jobs that nobody has handled.
     pub owed_messages: u64,
     /// How many of them each subscription or route owes, as far as the caller may see it.
     pub subscriptions: BTreeMap<String, u64>,

@@ -79,7 +79,8 @@ impl SubscriptionState {
 
 impl PartitionMachine {
     /// Applies a rewind, unless it repeats the subscription's last seek. Returns the offset from which on all messages
-    /// are delivered.
+    /// are delivered. If the partition has no room for another list of skipped messages, the settled ones after the
+    /// first owed message are delivered again too.
     pub(in crate::partition) fn rewind(&mut self, rewind: Rewind) -> Offset {
         let Rewind { subscription, request, to, owed } = rewind;
         let first_offset = self.first_offset();

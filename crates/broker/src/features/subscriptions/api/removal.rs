@@ -245,26 +245,27 @@ pub(crate) async fn count_owed(
     let unknown = || ApiError::no_leader(&format!("group {}", group.id()));
     let led = LedPartition::of(&dispatch.cluster, group).ok_or_else(unknown)?;
     led.read_barrier().await?;
+    let is_queue = led.map.cleanup(led.id.topic).is_queue;
     let asked: Vec<&Arc<SubscriptionInfo>> = match request.subscription.as_str() {
-        "" if led.map.cleanup(led.id.topic).is_queue => led.map.consumers_of(led.id.topic).collect(),
+        "" if is_queue => led.map.consumers_of(led.id.topic).collect(),
         "" => led.map.subscriptions_of(led.id.topic).iter().collect(),
         // This node's map may lack a new subscription for a moment, and the caller retries after this error.
         name => vec![led.map.subscription(name).filter(|info| info.topic == led.id.topic).ok_or_else(unknown)?],
     };
 
     let before = Offset::ZERO..Offset::new(request.before_offset);
-    let messages = led.look(|machine| {
-        let stored = machine.deleted().kept(machine.first_offset().min(before.end)..before.end);
-        stored.map(|run| run.end.get() - run.start.get()).sum()
-    });
+    let stored: OffsetSet =
+        led.look(|machine| machine.deleted().kept(machine.first_offset().min(before.end)..before.end).collect());
     // The generation is read first, so that a seek during the search makes the offsets count as outdated.
     let generation = led.look(|machine| {
         let state = asked.first().and_then(|info| machine.subscriptions().get(info.id));
         state.map_or(0, SubscriptionState::generation)
     });
 
-    let mut response = wire::CountOwedResponse { messages, ..Default::default() };
-    let mut offsets = OffsetSet::default();
+    let mut response = wire::CountOwedResponse { messages: stored.len(), ..Default::default() };
+    // A queue's unhandled jobs are unfinished work too, even if no subscription takes them.
+    let counts_unhandled = is_queue && request.subscription.is_empty() && led.map.keeps_unhandled(led.id.topic);
+    let mut offsets = if counts_unhandled { led.unhandled_of(&stored) } else { OffsetSet::default() };
     let searches: Vec<_> = asked.iter().map(|info| dispatch.owed_by(&led, info)).collect();
     for (info, owed) in asked.iter().zip(join_all(searches).await) {
         response.estimated |= owed.offsets.count(&(owed.searched_end..before.end)) > 0;
