@@ -73,6 +73,7 @@ struct VerdictSearch {
     rest: OffsetSet,
     goal: Goal,
     bytes_max: usize,
+    began_ms: u64,
 }
 
 impl Searchers {
@@ -107,6 +108,7 @@ impl Searchers {
                 rest: missing(),
                 goal,
                 bytes_max,
+                began_ms: led.cluster.env.wall_clock_ms(),
             };
             let work = led.cluster.draining.clone().run_until_cancelled_owned(async move {
                 search.run().await;
@@ -199,6 +201,8 @@ impl VerdictSearch {
                 match selector.verdict(&self.partition, offset, &record).await {
                     Verdict::Take => {}
                     Verdict::Pass => new.passed.insert(offset),
+                    // A dispatcher settles an expired message, and doesn't stop at it.
+                    Verdict::Failed(_) if (1..=self.began_ms).contains(&record.options.expire_at_ms) => {}
                     Verdict::Failed(_) => new.failed.insert(offset),
                 }
             }
