@@ -140,7 +140,7 @@ fn topics_gain_the_kept_time_and_no_job_goes(release: &'static str) {
     }
     let week = json!([{ "age": "7days" }, null]);
     assert_eq!(times("plain"), week);
-    nodes.line("backup create held --topic plain").ok();
+    nodes.line("backup create held").ok();
     let notices = nodes.line("diagnose --watch 1s").err;
     assert!(notices.contains("topic plain keeps messages beyond 7 days"), "{notices}");
     assert!(!notices.contains("topic chosen keeps"), "{notices}");

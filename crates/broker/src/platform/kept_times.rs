@@ -44,6 +44,10 @@ impl KeptTimes for ClusterMap {
     }
 
     fn retained_by_pubsub_ms(&self, topic: TopicId) -> u64 {
+        // Every partition asks in every period, and most clusters have no such subscription.
+        if self.catalog.all(Kind::Subscription).next().is_none() {
+            return 0;
+        }
         let subscriptions = self.subscriptions_of(topic).iter();
         let documents = subscriptions.filter_map(|it| self.catalog.get(Kind::Subscription, it.name.as_str()));
         let settings = documents.filter_map(|it| SubscriptionSettings::decode(&it.bytes[..]).ok());

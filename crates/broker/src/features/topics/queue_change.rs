@@ -14,7 +14,7 @@ use crate::session::Session;
 
 impl Session {
     /// Refuses the change if the topic has messages: a new queue wouldn't know which are handled, and a former one
-    /// would no longer protect its jobs. The check needs no lock, because a message that slips in counts as unhandled.
+    /// would no longer protect its jobs. The check needs no lock, because either keeps a message that slips in.
     pub(super) async fn check_empty(&self, topic: &TopicState, deadline: Deadline) -> Result<(), ApiError> {
         let mut answers = stream::iter(Partition::all(topic)?)
             .map(|partition| async move { self.offsets(&partition, deadline).await })
