@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_model::access::AccessMode;
 use quorate_model::coordinator::{Group, Groups, Membership};
 use quorate_model::{ClusterMap, Executed, PartitionId, TopicId};
 use quorate_proto::internal::QueryGroupsRequest;
@@ -65,12 +66,18 @@ fn consumed_partitions(group: &Group, map: &ClusterMap) -> Vec<PartitionId> {
         // The members of a mirrored group are in the source cluster, and will need these messages after a promotion.
         return group.offsets.keys().copied().filter(|partition| map.is_importing(partition.topic)).collect();
     }
-    let topics: Vec<(TopicId, u32)> = match &group.membership {
+    let mut topics: Vec<(TopicId, u32)> = match &group.membership {
         Membership::Consumer(consumers) => consumers.topics().values().copied().collect(),
         Membership::Classic(classic) => {
             let Some(names) = classic.subscribed_topics() else { return group.offsets.keys().copied().collect() };
             names.iter().filter_map(|name| map.topic(name)).map(|topic| (topic.id, topic.partition_count())).collect()
         }
     };
+    if map.access.mode != AccessMode::Open {
+        // Subscribing needs no permission on the topic. Only a commit proves that the group may read it.
+        topics.retain(|(topic, _)| {
+            group.offsets.range(PartitionId::new(*topic, 0)..).next().is_some_and(|(next, _)| next.topic == *topic)
+        });
+    }
     topics.into_iter().flat_map(|(topic, count)| (0..count).map(move |index| PartitionId::new(topic, index))).collect()
 }
