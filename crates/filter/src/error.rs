@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use cel::{ExecutionError, ParseErrors};
+use cel::{ExecutionError, ParseErrors, Value};
 use quorate_model::limits::FILTER_BYTES_MAX;
 
 use super::check::FUNCTIONS;
@@ -100,6 +100,9 @@ impl FilterFailure {
                 ["_._", "_[_]"].contains(&call.function()) || call.argument_types().iter().any(|name| name == NULL)
             }
             Self::Execution(ExecutionError::UnexpectedType { got, .. }) => got == NULL,
+            Self::Execution(ExecutionError::UnsupportedBinaryOperator(_, left, right)) => {
+                matches!((left, right), (Value::Null, _) | (_, Value::Null))
+            }
             _ => false,
         }
     }

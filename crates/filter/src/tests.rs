@@ -111,6 +111,7 @@ fn a_missing_value_is_told_apart_from_a_real_failure() {
         ("json.total > 100", r#"{"total":"many"}"#, "failed"),
         ("json.total > 100", r#"{"total":null}"#, "missing"),
         ("json.total * 2 > 100", r#"{"total":null}"#, "missing"),
+        ("int(json.total) > 100", r#"{"total":null}"#, "missing"),
         ("json.name.startsWith('a')", r#"{"name":null}"#, "missing"),
         ("json.total > 100", "{}", "missing"),
         ("json.total > 100", "[]", "missing"),
