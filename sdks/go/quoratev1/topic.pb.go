@@ -63,7 +63,7 @@ type Topic struct {
 	// For how long a repeated `Message.deduplication_id` is recognised: 1 s to 7 days. Absent: 10 minutes.
 	DeduplicationWindow *durationpb.Duration `protobuf:"bytes,55,opt,name=deduplication_window,json=deduplicationWindow,proto3" json:"deduplication_window,omitempty"`
 	// A queue never removes a message that a subscription needs. It has no limit on age, and at a limit on bytes or
-	// messages a partition refuses publishers with QUEUE_FULL.
+	// messages a partition refuses publishers with QUEUE_FULL. Changes only while the topic is empty.
 	Queue bool `protobuf:"varint,16,opt,name=queue,proto3" json:"queue,omitempty"`
 	// The kept time: a message is removed at this age, once no subscription has yet to finish it, and outside a queue no
 	// earlier message either. Without a subscription, a topic keeps its messages for at least 7 days. Absent at
