@@ -58,6 +58,7 @@ pub(super) fn start(
     if config.cluster.replace_lost_disk {
         lost_disk::start_taking_over(&tasks, cluster);
     }
+    retention::task::limits::start(&tasks, &broker.dispatch);
     idle_producers::start(&tasks, cluster);
     kafka::task::start(&tasks, cluster);
     erasure::task::start(&tasks, cluster);

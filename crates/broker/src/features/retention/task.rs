@@ -1,7 +1,8 @@
 //! Once a second, decides for each partition that this node leads what stays, and proposes the removal of the rest:
 //!
 //! ```text
-//! keep   = owed by a subscription, a snapshot or a Kafka group, or held by an export
+//! keep   = owed by a subscription or a snapshot, or held by an export
+//!        + in a topic: not committed by a Kafka group with members
 //!        + in a queue: not handled, or recently failed or finished
 //! remove = beyond a limit (never in a queue), or older than the kept time and not in keep
 //! ```
@@ -11,7 +12,7 @@
 mod finished;
 mod follow_map;
 mod freeing;
-mod limits;
+pub(crate) mod limits;
 mod oldest;
 mod plan;
 mod queues;
@@ -36,10 +37,7 @@ use crate::platform::background::{Background, attempt};
 use crate::platform::error::ApiError;
 use crate::platform::limits::{GROUPS_AT_ONCE, RETENTION_PERIOD, SUBSCRIPTION_CLEANUP_PERIOD};
 
-/// Timeout of enforcing a partition's limits, which may have to count lost messages or load the tier's manifest.
-const LIMITS_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Timeout of a partition's other work in one period, so that a partition without a quorum delays no other.
+/// Timeout of a partition's work in one period, so that a partition without a quorum delays no other.
 const PARTITION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Periods with an uncertain clock before a warning. Nodes that start together need a few seconds to compare clocks.
@@ -54,6 +52,8 @@ struct Retainer {
 #[derive(Default)]
 struct RetentionState {
     term: u64,
+    /// The number of periods for which this node has led the partition.
+    periods: u64,
     /// The version of the map, and the partition's number of subscriptions, at which the two last agreed.
     followed: Option<(u64, usize)>,
     recently_unfinished: RecentlyUnfinished,
@@ -109,17 +109,14 @@ impl Retainer {
     /// Proposes what is due in one partition. A failure is retried in the next period, by the leader at that time.
     async fn visit(&self, group: &RaftGroup, state: &mut RetentionState) {
         let Some(led) = LedPartition::of(&self.dispatch.cluster, group) else { return };
-        let work = async {
-            // Each part runs even if the other fails, because either may be the one that frees a full disk.
-            let limited = led.enforce_limits(&self.dispatch).await;
-            let freed = timeout(PARTITION_TIMEOUT, self.free(&led, state)).await;
-            limited.and(freed.unwrap_or_else(|_| Err(led.timed_out())))
-        };
-        attempt(&led, LIMITS_TIMEOUT, Box::pin(work)).await;
+        let work = timeout(PARTITION_TIMEOUT, self.free(&led, state));
+        let work = work.map(|result| result.unwrap_or_else(|_| Err(led.timed_out())));
+        attempt(&led, 2 * PARTITION_TIMEOUT, Box::pin(work)).await;
     }
 
     /// Removes what nobody has to finish, and takes the next step of a rewrite.
     async fn free(&self, led: &LedPartition<'_>, state: &mut RetentionState) -> Result<(), ApiError> {
+        state.periods += 1;
         let mut blocker = None;
         if led.follow_map(state).await? && !led.is_partial_copy() {
             blocker = match led.map.cleanup(led.id.topic).is_queue {

@@ -1,18 +1,43 @@
 //! Enforces a topic's limits on age and size, whatever is owed. The log start changes only by committed commands, so it
 //! is the same on every replica.
+//!
+//! This has a loop of its own. A trim may have to count lost messages or load the manifest of a slow tier, which must
+//! not delay the queues, whose publishers wait for space.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt};
 use quorate_model::{PartitionCommand, PartitionMachine, Reply, Retention};
 use tracing::info;
 
 use crate::delivery::dispatch::Dispatch;
 use crate::features::tier::task::closing_for_size;
 use crate::log::led_partition::LedPartition;
+use crate::platform::background::{Background, attempt};
 use crate::platform::error::ApiError;
-use crate::platform::limits::RETENTION_PROPOSAL_TIME;
+use crate::platform::limits::{GROUPS_AT_ONCE, RETENTION_PERIOD, RETENTION_PROPOSAL_TIME};
+
+/// Timeout of the work for one partition in a period.
+const PARTITION_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) fn start(tasks: &Background, dispatch: &Arc<Dispatch>) {
+    tasks.every("retention_limits", RETENTION_PERIOD, Arc::clone(dispatch), |dispatch, (): &mut ()| {
+        Box::pin(async move {
+            let groups = dispatch.cluster.router.groups().list();
+            let led = groups.iter().filter(|group| group.leadership().is_self);
+            let led = Vec::from_iter(led.filter_map(|group| LedPartition::of(&dispatch.cluster, group)));
+            let attempts =
+                led.iter().map(|led| attempt(led, PARTITION_TIMEOUT, Box::pin(led.enforce_limits(dispatch))));
+            stream::iter(Vec::from_iter(attempts)).buffer_unordered(GROUPS_AT_ONCE).count().await;
+            Ok(())
+        })
+    });
+}
 
 impl LedPartition<'_> {
     /// Proposes the segment boundary or the trim that the limits call for.
-    pub(super) async fn enforce_limits(&self, dispatch: &Dispatch) -> Result<(), ApiError> {
+    async fn enforce_limits(&self, dispatch: &Dispatch) -> Result<(), ApiError> {
         // An erasure must know of deleted messages even after a trim, so the partition first starts to track its
         // deletions. Gaps, DeleteRecords and earlier versions delete without that.
         if self.look(PartitionMachine::has_untracked_deletions) {
@@ -55,7 +80,7 @@ async fn propose(partition: &LedPartition<'_>, dispatch: &Dispatch, command: Par
         }
     }
     let reply = match command {
-        PartitionCommand::TrimTo { offset } => dispatch.trim_and_count(partition, offset).await?,
+        PartitionCommand::TrimTo { offset } => dispatch.scans.trim_and_count(partition, offset).await?,
         _ => partition.commit(&command, RETENTION_PROPOSAL_TIME).await?,
     };
     match reply {

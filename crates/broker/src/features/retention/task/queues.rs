@@ -22,6 +22,9 @@ use crate::log::led_partition::LedPartition;
 use crate::platform::error::ApiError;
 use crate::platform::kept_times::KeptTimes as _;
 
+/// For so many periods, a new leader doesn't count the handled jobs that it hasn't searched yet towards the limits.
+const SEARCH_PERIODS: u64 = 60;
+
 /// The readable jobs of a partition at one moment, with their sizes.
 pub(super) struct StoredJobs {
     pub(super) all: OffsetSet,
@@ -68,7 +71,7 @@ impl LedPartition<'_> {
         let space = self.space();
         let Some(times) = self.removal_times(space) else { return Ok(None) };
         let subscriptions = self.look(|machine| machine.subscriptions().len());
-        let owed = dispatch.owed_by_all(self).await?;
+        let owed = dispatch.scans.owed_by_all(self).await;
         let (settled, holder) = self.settled(&owed);
         let stored = self.stored_jobs();
         let kept = self.kept_jobs(state, &stored, &owed, times);
@@ -151,7 +154,7 @@ impl LedPartition<'_> {
             counted |= &of_holder.offsets.clone().within(&(Offset::ZERO..of_holder.searched_end));
         }
         // A new leader has yet to search the log. Finished jobs must not make it refuse publishers meanwhile.
-        counted |= &self.unhandled_of(&owed);
+        counted |= &if state.periods < SEARCH_PERIODS { self.unhandled_of(&owed) } else { owed.clone() };
 
         let rest = stored.all.clone().without(&owed);
         let keeps_unhandled = self.map.keeps_unhandled(self.id.topic) || self.is_copy();

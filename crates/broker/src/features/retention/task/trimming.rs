@@ -32,34 +32,37 @@ impl LedPartition<'_> {
     ) -> Result<Option<Blocker>, ApiError> {
         let kept_ms = self.map.kept_ms(self.id.topic);
         let times = kept_ms.map(|kept_ms| RemovalTimes::of(kept_ms, self.now_ms(), self.purgeable_until_ms()));
-        let is_ripe = |times: &RemovalTimes| {
-            self.last_end_before(END, times.old_ms).is_some() || self.is_open_segment_old(times.kept_ms)
+        if let Some(kept_ms) = kept_ms {
+            // The segment closes whatever is owed. Otherwise an old backlog would share it with much newer messages.
+            self.close_segment_if_due(state, END, kept_ms, false).await?;
+        }
+        let has_old = |times: &RemovalTimes| {
+            let open_since_ms = self.look(|machine| machine.retained().open_since_ms);
+            self.last_end_before(END, times.old_ms).is_some() || open_since_ms.is_some_and(|ms| ms <= times.old_ms)
         };
-        let times = times.filter(is_ripe);
+        let times = times.filter(has_old);
         if times.is_none() && !self.group.has_voter_with_short_disk() {
             self.cluster.cleanup.update(self.group.id(), |work| work.settle(None, None));
             return Ok(None);
         }
 
         let subscriptions = self.look(|machine| machine.subscriptions().len());
-        let owed = Box::pin(dispatch.owed_by_all(self)).await?;
+        let owed = Box::pin(dispatch.scans.owed_by_all(self)).await;
         let (settled, holder) = self.settled(&owed);
         self.cluster.cleanup.update(self.group.id(), |work| work.needed = Some((settled, owed.seeks, subscriptions)));
         Box::pin(self.note_settled(dispatch, settled, holder.as_ref())).await?;
         self.cluster.cleanup.set_queue_limits(self.group, &self.map);
         let Some(times) = times else { return Ok(None) };
-        self.close_segment_if_due(state, settled, times.kept_ms, false).await?;
 
-        let Some(old_end) = self.last_end_before(settled, times.old_ms) else {
-            let is_open_old =
-                self.look(|machine| machine.retained().open_since_ms).is_some_and(|ms| ms <= times.old_ms);
-            return Ok(holder.filter(|_| is_open_old || self.last_end_before(END, times.old_ms).is_some()));
-        };
+        let Some(old_end) = self.last_end_before(settled, times.old_ms) else { return Ok(holder) };
         let mut first = (old_end, Blocker::Deduplication);
         if let Some(from) = self.cluster.cleanup.holds.lowest(self.group.id()).filter(|from| *from < old_end)
             && self.bytes_before(old_end).saturating_sub(self.bytes_before(from)) <= self.held_bytes_max()
         {
             first = (from, Blocker::Export);
+        }
+        if self.last_end_before(first.0, times.until_ms).is_none() {
+            return Ok(Some(first.1));
         }
         match Box::pin(self.first_uncommitted()).await {
             Ok(Some((offset, group))) if offset < first.0 => first = (offset, Blocker::Group(group)),
@@ -91,7 +94,7 @@ impl LedPartition<'_> {
             if rules(&newest) != rules(self) || !newest.follow_map(state).await? {
                 return Ok(());
             }
-            end = end.min(newest.settled(&dispatch.owed_by_all(&newest).await?).0);
+            end = end.min(newest.settled(&dispatch.scans.owed_by_all(&newest).await).0);
         }
         let is_unmoved = self.look(|machine| machine.subscriptions().seeks()) == seeks;
         let Some(offset) = self.last_end_before(end, u64::MAX).filter(|_| is_unmoved) else { return Ok(()) };
@@ -117,11 +120,11 @@ impl LedPartition<'_> {
     ) -> Result<(), ApiError> {
         let now_ms = self.cluster.env.wall_clock_ms();
         let has_paused = state.closed.is_none_or(|at| at.elapsed() >= CLOSING_PAUSE);
-        let is_wanted = is_short || (has_paused && self.is_open_segment_old(kept_ms));
         let is_due = self.look(|machine| {
             let retained = machine.retained();
-            let is_reached = first_kept > retained.open_start() && retained.open_since_ms.is_some();
-            (is_wanted && is_reached && retained.has_spare_segments())
+            let Some(since_ms) = retained.open_since_ms else { return false };
+            let is_old = has_paused && now_ms.abs_diff(since_ms) >= kept_ms / LOG_SEGMENTS_PER_LIMIT;
+            ((is_old || is_short) && first_kept > retained.open_start() && retained.has_spare_segments())
                 || retained.closing_due(&self.topic.retention, now_ms).is_some()
         });
         if is_due {
@@ -129,12 +132,6 @@ impl LedPartition<'_> {
             self.commit(&PartitionCommand::CloseSegment, RETENTION_PROPOSAL_TIME).await?;
         }
         Ok(())
-    }
-
-    /// Whether the open log segment has reached its part of the kept time.
-    fn is_open_segment_old(&self, kept_ms: u64) -> bool {
-        let since_ms = self.look(|machine| machine.retained().open_since_ms);
-        since_ms.is_some_and(|ms| self.cluster.env.wall_clock_ms().abs_diff(ms) >= kept_ms / LOG_SEGMENTS_PER_LIMIT)
     }
 
     /// The end of the last closed log segment that lies before `end`, and has only messages from until `time_ms`.

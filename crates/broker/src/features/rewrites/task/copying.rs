@@ -142,7 +142,7 @@ impl Rewriter {
         let have_begun = newest.is_copy()
             || newest.map.subscriptions_of(topic).iter().all(|info| subscriptions.binary_search(&info.id).is_ok());
 
-        let owed = self.dispatch.owed_by_all(&newest).await?;
+        let owed = self.dispatch.scans.owed_by_all(&newest).await;
         let mut kept = if newest.map.keeps_unhandled(topic) { led.unhandled_of(freed) } else { OffsetSet::default() };
         kept |= &owed.union();
         kept &= freed;

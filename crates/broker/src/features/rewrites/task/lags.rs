@@ -141,7 +141,7 @@ impl LedPartition<'_> {
         if self.is_overdue(rewrite) {
             return Ok(None);
         }
-        let (settled, blocker) = self.settled(&dispatch.owed_by_all(self).await?);
+        let (settled, blocker) = self.settled(&dispatch.scans.owed_by_all(self).await);
         Ok((settled < rewrite.end).then(|| blocker.unwrap_or(Blocker::Lag)))
     }
 
@@ -204,7 +204,7 @@ impl LedPartition<'_> {
         dispatch: &Dispatch,
     ) -> Result<bool, ApiError> {
         let first = self.first_uncompacted();
-        let (settled, _) = self.settled(&dispatch.owed_by_all(self).await?);
+        let (settled, _) = self.settled(&dispatch.scans.owed_by_all(self).await);
         let old_end = self.first_younger(first..rewrite.end, min_age_ms).await?;
         let overdue_end = match self.rules().max_lag_ms {
             Some(lag_ms) if settled < old_end => self.first_younger(first.max(settled)..old_end, lag_ms).await?,

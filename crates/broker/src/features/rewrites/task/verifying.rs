@@ -95,7 +95,7 @@ impl Attempt<'_> {
     async fn pass(&self, is_first: bool) -> Result<Pass<'_>, ApiError> {
         let mut subscriptions = Vec::new();
         if is_first && self.rewrite.purpose.compacts && self.led.may_lose(&self.rewrite) {
-            subscriptions = self.dispatch.backlogs_before(self.led, self.rewrite.end).await?;
+            subscriptions = self.dispatch.scans.backlogs_before(self.led, self.rewrite.end).await?;
             subscriptions.iter_mut().for_each(|(lost, _)| lost.messages = 0);
         }
         let copies = Copies { next: Offset::ZERO, batches: VecDeque::new(), versions: BTreeSet::new() };
