@@ -24,11 +24,13 @@ fn diagnose_finds_application_problems_and_its_bundle_has_no_secrets() {
     let cluster = Cluster::start_with(1, &["--secure"]);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     run("quorate topic create orders --partitions 4; quorate topic create jobs
-quorate subscription create billing --topic orders; quorate subscription create workers --topic jobs --filter 'attributes[\"s3cret\"] == \"x\"'");
+quorate subscription create billing --topic orders; quorate subscription create workers --topic jobs --filter 'int(attributes.s3cret) > 0'");
     for symptom in ["backlog", "duplicates", "transactions"] {
         assert_eq!(run(&format!("quorate diagnose {symptom} --watch 0s --stuck-after 0s")), "no cause found\n");
     }
-    run("quorate pub orders s3cret -k s3cret --count 2000; quorate pub jobs x; quorate sub workers --exit");
+    run(
+        "quorate pub orders s3cret -k s3cret --count 2000; quorate pub jobs x -H s3cret=s3cret; quorate sub workers --exit",
+    );
     wait_for_diagnosis(&cluster, "backlog", &["billing has a backlog of 2000", "no subscriber", "start one"]);
     wait_for_diagnosis(&cluster, "bottleneck", &["hot partition orders/", "ordering keys"]);
     run("echo '{\"topic\":\"orders\",\"data\":\"s3cret\"}' | quorate transaction hold --id s3cret");
@@ -41,7 +43,7 @@ quorate subscription create billing --topic orders; quorate subscription create 
     );
     assert!(["s3cret", "qk_", "PRIVATE"].iter().all(|text| !bundle.contains(text)), "{bundle}");
     run("quorate subscription delete billing");
-    wait_for_diagnosis(&cluster, "backlog", &["filter of subscription workers failed", "test-filter"]);
+    wait_for_diagnosis(&cluster, "backlog", &["filter of subscription workers fails for message", "message cancel"]);
 }
 
 #[test]
