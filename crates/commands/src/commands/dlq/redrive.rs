@@ -6,32 +6,25 @@ use super::{counts, sends_to};
 use crate::commands::subscription::redrive::Redrives;
 use crate::failure::Failure;
 use crate::output::Output;
-use crate::stop;
 use crate::values::counted;
 use clap::Args;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use quorate_client::{
-    Client, Delivery, PublishError, Publisher, Reason, Receipt, RetryPolicy, Settled, Start, Subscriber, Subscription,
+    Client, Delivery, PublishError, Publisher, Reason, RetryPolicy, Start, Subscriber, Subscription,
     SubscriptionNumbers, SubscriptionSpec, Topic,
 };
 use quorate_model::names::REDRIVE_PREFIX;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until, timeout};
 
 /// Maximum number of concurrent publishes.
-const IN_FLIGHT: usize = 100;
+const IN_FLIGHT: u32 = 100;
 
 /// Maximum number of dead letters that are fetched and not acknowledged.
-const OUTSTANDING: usize = 1_000;
+const OUTSTANDING: u32 = 1_000;
 
 /// Time without a delivery after which the remaining backlog is checked.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// After a stall, the rate limiter sends a burst to catch up, but only the messages that were due in this much time.
-const CATCH_UP: Duration = Duration::from_millis(100);
 
 /// Timeout for outstanding acknowledgements at the end.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -142,27 +135,23 @@ impl Redrive {
         let work = InitialBacklog::of(source, &progress)?;
         let destination = client.topics().get(to).await;
         let mut run = Run {
-            redrive: self,
+            topic: &self.topic,
             client,
-            limiter: RateLimiter::new(self.rate),
             destination: destination.map_err(|error| Failure::from(error).advise("choose another topic with --to"))?,
             publisher: client.publisher(to).delivery_timeout(time_limit).build().await?,
-            published: 0,
+            redrives: Redrives::new(Some(work.backlog.min(self.count.unwrap_or(u64::MAX))), Some(self.rate))?,
             newer: Vec::new(),
         };
 
-        let left = work.backlog.min(self.count.unwrap_or(u64::MAX));
-        if left > 0 {
-            let builder = client.subscriber(subscription(&self.topic)).patience(time_limit);
-            let outstanding = u32::try_from(OUTSTANDING).unwrap_or(u32::MAX);
-            let mut subscriber = builder.outstanding_messages(outstanding).build().await?;
-            let ended = run.redrive_backlog(&mut subscriber, &work, left).await;
-            run.newer.drain(..).for_each(Delivery::release);
-            subscriber.close(CLOSE_TIMEOUT).await;
-            ended.map_err(|failure| failure.during(format!("after {}", counted(run.published, "redriven message"))))?;
-        }
+        let builder = client.subscriber(subscription(&self.topic)).patience(time_limit);
+        let mut subscriber = builder.outstanding_messages(OUTSTANDING).build().await?;
+        let ended = run.publish_backlog(&mut subscriber, &work).await;
+        run.newer.drain(..).for_each(Delivery::release);
+        subscriber.close(CLOSE_TIMEOUT).await;
+        ended.map_err(|failure| run.redrives.failure(failure))?;
 
-        self.print(&BTreeMap::from_iter((run.published > 0).then(|| (to.to_owned(), run.published))), output)
+        let published = run.redrives.redriven;
+        self.print(&BTreeMap::from_iter((published > 0).then(|| (to.to_owned(), published))), output)
     }
 
     /// Creates the subscription that stores the progress. Returns false if it exists already.
@@ -231,81 +220,37 @@ impl InitialBacklog {
 }
 
 struct Run<'a> {
-    redrive: &'a Redrive,
+    /// The dead-letter topic.
+    topic: &'a str,
     client: &'a Client,
-    limiter: RateLimiter,
     publisher: Publisher,
     destination: Topic,
-    published: u64,
+    redrives: Redrives,
     /// Dead letters that arrived after the start, left for the next run. They may be redriven messages that failed
     /// again.
     newer: Vec<Delivery>,
 }
 
 impl Run<'_> {
-    /// Redrives until the initial backlog or `count` messages are done, or until an error or a signal to stop. It
-    /// always waits for the publishes in flight, which the next run would otherwise repeat.
-    async fn redrive_backlog(
-        &mut self,
-        subscriber: &mut Subscriber,
-        work: &InitialBacklog,
-        count: u64,
-    ) -> Result<(), Failure> {
-        let mut in_flight = FuturesUnordered::new();
-        let mut taken = 0;
-        let mut ended = None;
-        let mut stopped = Box::pin(stop::requested()?);
-
-        while ended.is_none() || !in_flight.is_empty() {
-            let more = ended.is_none() && in_flight.len() < IN_FLIGHT;
-            if more && taken == count {
-                ended = Some(Ok(()));
-                continue;
+    /// Publishes until the initial backlog is done, or until the count, an error or a signal ends the run. Once the
+    /// newer dead letters fill the prefetch limit, no more can arrive, and the rest is left for the next run.
+    async fn publish_backlog(&mut self, subscriber: &mut Subscriber, work: &InitialBacklog) -> Result<(), Failure> {
+        while self.newer.len() < OUTSTANDING as usize
+            && let Some(most) = self.redrives.next_step().await
+        {
+            let mut letters = subscriber.fetch(most.min(IN_FLIGHT) as usize, IDLE_TIMEOUT).await?;
+            if letters.is_empty() && self.nothing_left(work).await? {
+                break;
             }
-
-            let turn = self.limiter.turn(Instant::now());
-            let next = async {
-                sleep_until(turn).await;
-                timeout(IDLE_TIMEOUT, subscriber.next()).await
-            };
-            tokio::select! {
-                biased;
-                () = &mut stopped, if ended.is_none() => ended = Some(Ok(())),
-                Some(published) = in_flight.next() => match published {
-                    Ok(()) => self.published += 1,
-                    Err(failure) if !matches!(ended, Some(Err(_))) => ended = Some(Err(failure)),
-                    Err(_) => {}
-                },
-                next = next, if more => match next {
-                    Ok(Some(Ok(delivery))) if work.is_newer(&delivery) => {
-                        self.newer.push(delivery);
-                        // Once the newer dead letters fill the prefetch limit, no more can arrive. The rest is then
-                        // left for the next run.
-                        ended = (self.newer.len() >= OUTSTANDING).then_some(Ok(()));
-                    }
-                    Ok(Some(Ok(delivery))) => match self.publish(delivery).await {
-                        Ok(publishing) => {
-                            in_flight.push(publishing);
-                            taken += 1;
-                        }
-                        Err(failure) => ended = Some(Err(failure)),
-                    },
-                    Ok(Some(Err(error))) => ended = Some(Err(error.into())),
-                    Ok(None) => ended = Some(Ok(())),
-                    Err(_) if in_flight.is_empty() => match self.nothing_left(work).await {
-                        Ok(nothing) => ended = nothing.then_some(Ok(())),
-                        Err(failure) => ended = Some(Err(failure)),
-                    },
-                    Err(_) => {}
-                },
-            }
+            self.newer.extend(letters.extract_if(.., |letter| work.is_newer(letter)));
+            self.publish(letters).await?;
         }
-        ended.unwrap_or(Ok(()))
+        Ok(())
     }
 
     /// Checks whether the backlog is done: a concurrent run may have redriven the rest.
     async fn nothing_left(&self, work: &InitialBacklog) -> Result<bool, Failure> {
-        let topic = &self.redrive.topic;
+        let topic = self.topic;
         // The topic is read before the subscription. A dead letter that arrives between the two requests then counts as
         // remaining, and the check is repeated later. The other order could end the run too early.
         let source = self.client.topics().get(topic).await?;
@@ -313,38 +258,41 @@ impl Run<'_> {
         Ok(work.left(&source, &progress) == Some(0))
     }
 
-    /// Queues a dead letter in its publisher. Called in delivery order, which keeps the order of each key.
-    async fn publish(
-        &mut self,
-        delivery: Delivery,
-    ) -> Result<impl Future<Output = Result<(), Failure>> + use<>, Failure> {
-        let letter = &delivery.message;
-        let to = &self.destination.name;
-        let place = format!("{} {}@{}, to topic {to}", self.redrive.topic, letter.partition, letter.offset);
-        let mut message = original(letter).to_message();
-        if let Some(partition) = super::placement::partition(letter, &self.destination) {
-            message = message.partition(partition);
-        }
-        self.limiter.take(Instant::now());
-        match self.publisher.send(message).await {
-            Ok(receipt) => Ok(finish(receipt, delivery, place)),
-            Err(error) => {
-                delivery.release();
-                Err(not_published(&error).during(place).advise("choose another topic with --to"))
+    /// Publishes dead letters in their order, and acknowledges those that are confirmed. After a failure, it still waits
+    /// for the publishes in flight, which the next run would otherwise repeat.
+    async fn publish(&mut self, letters: Vec<Delivery>) -> Result<(), Failure> {
+        let mut receipts = Vec::new();
+        for letter in &letters {
+            let mut message = original(&letter.message).to_message();
+            if let Some(partition) = super::placement::partition(&letter.message, &self.destination) {
+                message = message.partition(partition);
+            }
+            receipts.push(self.publisher.send(message).await);
+            if receipts.last().is_some_and(Result::is_err) {
+                break;
             }
         }
-    }
-}
 
-/// Acknowledges a dead letter only after its publish is confirmed.
-async fn finish(receipt: Receipt, delivery: Delivery, place: String) -> Result<(), Failure> {
-    if let Err(error) = receipt.await {
-        delivery.release();
-        return Err(not_published(&error).during(place));
+        let mut letters = letters.into_iter();
+        let mut published = Vec::new();
+        let mut failure = None;
+        for (receipt, letter) in receipts.into_iter().zip(&mut letters) {
+            let confirmed = async { receipt?.await }.await;
+            let Err(error) = confirmed else {
+                published.push(letter);
+                continue;
+            };
+            let place = format!("{} {}@{}", self.topic, letter.message.partition, letter.message.offset);
+            failure.get_or_insert(not_published(&error).during(format!("{place}, to topic {}", self.destination.name)));
+            letter.release();
+        }
+        letters.for_each(Delivery::release);
+
+        // A dead letter whose lease was lost may be published again, which "at least once" allows.
+        self.redrives.count_step(published.len() as u64);
+        Delivery::ack_all(published).await?;
+        failure.map_or(Ok(()), Err)
     }
-    // If the outcome is `LeaseLost`, the dead letter may be redriven again, which "at least once" allows.
-    let _: Settled = delivery.ack().await?;
-    Ok(())
 }
 
 fn not_published(error: &PublishError) -> Failure {
@@ -357,50 +305,10 @@ fn not_published(error: &PublishError) -> Failure {
     }
 }
 
-/// A rate limiter that spaces messages evenly.
-struct RateLimiter {
-    period: Duration,
-    next: Instant,
-}
-
-impl RateLimiter {
-    fn new(per_second: u32) -> Self {
-        Self { period: Duration::from_secs(1) / per_second, next: Instant::now() }
-    }
-
-    /// Returns the earliest time for the next message.
-    fn turn(&self, now: Instant) -> Instant {
-        self.next.max(now - CATCH_UP)
-    }
-
-    /// Records that a message is sent.
-    fn take(&mut self, now: Instant) {
-        self.next = self.turn(now) + self.period;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use quorate_client::{PartitionStatus, SubscriptionPartitionStatus};
-
-    #[test]
-    fn the_rate_limit_allows_only_a_short_burst_after_a_stall() {
-        let begun = Instant::now();
-        let mut limiter = RateLimiter::new(10);
-        limiter.next = begun;
-        // Measures the time for eleven messages that are all ready at once.
-        let mut eleven = |begun: Instant| {
-            let now = (0..11).fold(begun, |now, _| {
-                let now = now.max(limiter.turn(now));
-                limiter.take(now);
-                now
-            });
-            now.duration_since(begun).as_millis()
-        };
-        assert_eq!(eleven(begun), 1_000);
-        assert_eq!(eleven(begun + Duration::from_secs(10)), 900);
-    }
 
     fn topic(ends: &[u64]) -> Topic {
         let status = ends.iter().zip(0..).map(|(end, partition)| PartitionStatus {

@@ -53,7 +53,7 @@ struct Summary<'a> {
 /// The totals and limits of one command's redrives, which may concern several subscriptions.
 pub(crate) struct Redrives {
     pub(crate) redriven: u64,
-    pub(crate) unavailable: u64,
+    unavailable: u64,
     /// Why the first unavailable dead letter wasn't redriven.
     reason: String,
     count: u64,
@@ -98,19 +98,11 @@ impl Redrives {
     pub(crate) async fn run(&mut self, mut redrive: quorate_client::Redrive) -> Result<u64, Failure> {
         let mut before = Redriven::default();
         let mut has_waited = false;
-        while !before.is_finished && self.await_turn().await {
-            let most = (self.count - self.redriven).min(REDRIVE_MESSAGES_MAX as u64);
-            let most = u32::try_from(most).unwrap_or(u32::MAX).min(self.rate.unwrap_or(u32::MAX));
-            let begun = Instant::now();
-            let totals = redrive.step(most).await.map_err(|error| match self.redriven {
-                0 => Failure::from(error),
-                done => Failure::from(error).during(format!("after {}", counted(done, "redriven message"))),
-            })?;
-
-            // With `--rate`, the next request waits for as long as the messages of this one take at that rate.
-            let step = totals.redriven - before.redriven;
-            self.next_at = begun + self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs(step) / rate);
-            self.redriven += step;
+        while !before.is_finished
+            && let Some(most) = self.next_step().await
+        {
+            let totals = redrive.step(most).await.map_err(|error| self.failure(error.into()))?;
+            self.count_step(totals.redriven - before.redriven);
             self.unavailable += totals.unavailable - before.unavailable;
             if totals.is_backlog_full && !std::mem::replace(&mut has_waited, true) {
                 notice!("{} redriven; waiting for subscribers to process them", self.redriven);
@@ -123,8 +115,9 @@ impl Redrives {
         Ok(before.redriven)
     }
 
-    /// Waits until the rate allows the next request. Returns false if there is to be none.
-    async fn await_turn(&mut self) -> bool {
+    /// Waits until the rate allows another step, and returns the most messages that it may redrive. Returns `None` if
+    /// the command is to end.
+    pub(crate) async fn next_step(&mut self) -> Option<u32> {
         if let Some(stop) = self.stop.as_mut().filter(|_| self.redriven < self.count) {
             tokio::select! {
                 biased;
@@ -132,7 +125,23 @@ impl Redrives {
                 () = sleep_until(self.next_at) => {}
             }
         }
-        !self.is_cut_short()
+        self.next_at = Instant::now();
+        let most = u32::try_from(self.count.saturating_sub(self.redriven).min(REDRIVE_MESSAGES_MAX as u64)).ok()?;
+        (!self.is_cut_short()).then(|| most.min(self.rate.unwrap_or(u32::MAX)))
+    }
+
+    /// Counts the messages of a step. With a rate, the next step waits for as long as they take at that rate.
+    pub(crate) fn count_step(&mut self, redriven: u64) {
+        self.next_at += self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs(redriven) / rate);
+        self.redriven += redriven;
+    }
+
+    /// Adds the progress so far to a failure.
+    pub(crate) fn failure(&self, failure: Failure) -> Failure {
+        match self.redriven {
+            0 => failure,
+            done => failure.during(format!("after {}", counted(done, "redriven message"))),
+        }
     }
 
     /// Fails if a dead letter was unavailable.
