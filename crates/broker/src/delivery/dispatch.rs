@@ -35,10 +35,9 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use quorate_consensus::RaftGroup;
-use quorate_model::partition::OffsetSet;
 use quorate_model::partition::subscription::deliver::{CancelMode, Gauges, Inspection, Return, SessionId, StepAttempt};
-use quorate_model::partition::subscription::{KeyHash, Lost, Position};
-use quorate_model::{AckId, GroupId, Offset, Reply, SubscriptionId, SubscriptionInfo};
+use quorate_model::partition::subscription::{KeyHash, Position};
+use quorate_model::{AckId, GroupId, SubscriptionId, SubscriptionInfo};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -46,7 +45,7 @@ use self::activity::ConsumerStats;
 use self::actor::{Actor, ActorLock};
 use self::siblings::Siblings;
 use self::transfer::{Queue, StoredLeases, Transfers};
-use super::owed::{Owed, OwedByAll, Scans};
+use super::owed::{Owed, Scans};
 use crate::log::led_partition::LedPartition;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{ACK_IDS_MAX, DISPATCH_COMMANDS, STATUS_TIMEOUT};
@@ -226,28 +225,9 @@ impl Dispatch {
         }
     }
 
-    /// See [`Scans::owed_by_all`].
-    pub(crate) async fn owed_by_all(&self, led: &LedPartition<'_>) -> Result<OwedByAll, ApiError> {
-        Ok(self.scans.owed_by_all(led).await)
-    }
-
     /// What one subscription owes, as far as that is known within [`STATUS_TIMEOUT`].
     pub(crate) async fn owed_by(&self, led: &LedPartition<'_>, subscription: &SubscriptionInfo) -> Owed {
         self.scans.owed_by(led, subscription, Instant::now() + STATUS_TIMEOUT).await
-    }
-
-    /// See [`Scans::trim_and_count`].
-    pub(crate) async fn trim_and_count(&self, led: &LedPartition<'_>, to: Offset) -> Result<Reply, ApiError> {
-        self.scans.trim_and_count(led, to).await
-    }
-
-    /// See [`Scans::backlogs_before`].
-    pub(crate) async fn backlogs_before(
-        &self,
-        led: &LedPartition<'_>,
-        to: Offset,
-    ) -> Result<Vec<(Lost, OffsetSet)>, ApiError> {
-        self.scans.backlogs_before(led, to).await
     }
 
     /// Notifies the subscription's actor, if one runs, that a transaction has settled messages.
