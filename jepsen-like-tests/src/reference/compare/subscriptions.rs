@@ -3,7 +3,7 @@
 //! The pattern here names every field of the status, so a new field doesn't compile until it is compared, or is left
 //! out with a reason.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::v1 as pb;
 
@@ -68,6 +68,10 @@ fn compare_sums(
     let unsent_letters = subscription.unsent_letters.len() as u64;
     it.count("the backlog", model.backlog(subscription).len() as u64, sum(|it| it.backlog_messages));
     it.count("the count in flight", subscription.held(None).len() as u64, sum(|it| it.in_flight_messages));
+    // A leader knows of a failed filter only once it has read the message.
+    let blocked = BTreeSet::from_iter(model.failures(subscription).map(|(place, ..)| place.partition));
+    let shown_blocked = sum(|it| (!it.filter_failed_message_id.is_empty()).into());
+    it.within("the count of blocked partitions", 0, blocked.len() as u64, shown_blocked);
 
     // A lost letter behind an unsent one counts either as unsent or as lost.
     let lost_letters = subscription.lost_letters.len() as u64;
@@ -105,8 +109,8 @@ fn compare_partition(
         breaker_state,
         breaker_open_time,
         reached_limit,
-        filter_failed_message_id,
         // `compare_sums` compares these.
+        filter_failed_message_id: _,
         backlog_messages: _,
         in_flight_messages: _,
         dead_letters_waiting: _,
@@ -139,14 +143,10 @@ fn compare_partition(
     // No step sets a circuit breaker, or reaches a limit of deliveries.
     it.equal("the state of a breaker", (0, None), (*breaker_state, *breaker_open_time));
     it.equal("the reached limit", &None, reached_limit);
-    // A leader knows of a failed filter only once it has read the message.
-    let has_failure = model.failures(subscription).any(|(place, ..)| place.partition == *partition);
-    it.within("the count of blocking messages", 0, has_failure.into(), (!filter_failed_message_id.is_empty()).into());
     it.count("a subscription's end offset", log.end_offset, *end_offset);
 
-    let places = model.backlog(subscription);
-    let entries = model.entries_of(subscription);
-    let backlog = Vec::from_iter(entries.filter(|(place, ..)| place.partition == *partition && places.contains(place)));
+    let entries = model.entries_of(subscription).filter(|(place, ..)| place.partition == *partition);
+    let backlog = Vec::from_iter(entries.filter(|(_, entry, content)| subscription.is_in_backlog(entry, content)));
     compare_position(&backlog, log.end_offset, position_offset.unwrap_or(0), it);
     compare_lowest_owed(&backlog, log.end_offset, lowest_owed_offset.unwrap_or(0), it);
     compare_depths(&backlog, model.now_ms, depths, it);

@@ -8,7 +8,7 @@ use crate::reference::operations::{Consumer, CopyMethod, Name, Role, TopicName};
 
 impl Model {
     /// A message that was in flight waits again, and has used no attempt.
-    fn end_leases(&mut self, loses_leases: impl Fn(&Subscription) -> bool) {
+    pub(super) fn end_leases(&mut self, loses_leases: impl Fn(&Subscription) -> bool) {
         let entries =
             self.subscriptions.values_mut().filter(|it| loses_leases(it)).flat_map(|it| it.entries.values_mut());
         for entry in entries.filter(|entry| entry.state == State::Held) {

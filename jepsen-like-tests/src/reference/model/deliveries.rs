@@ -54,7 +54,7 @@ impl Subscription {
 
     /// Laws 2 and 5: a backlog has the unsettled messages that the filter doesn't pass. Without a filter, nothing reads
     /// a message before its turn, so the copy of another subscription's redrive counts until then.
-    pub(super) fn is_in_backlog(&self, entry: &Entry, content: &Content) -> bool {
+    pub(crate) fn is_in_backlog(&self, entry: &Entry, content: &Content) -> bool {
         !entry.is_settled() && (self.filter == Filter::None || self.takes(entry, content) != Some(false))
     }
 

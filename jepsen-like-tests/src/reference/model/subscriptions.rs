@@ -245,12 +245,15 @@ impl Model {
     }
 
     /// Law 3: a seek to a time delivers the later messages again, and skips the older ones unless they are owed.
+    /// Like every seek, it ends all leases.
     pub(super) fn seek_to_time(&mut self, name: Name, minutes_ago: u64, force: bool) -> Outcome {
         let time_ms = self.now_ms.saturating_sub(minutes_ago * MINUTE_MS);
         let mut later = BTreeSet::new();
-        for (place, message) in &self.topic(self.subscription(name)?.topic)?.messages {
-            // A dead letter has the publish time of its original, which the model doesn't know.
-            let earliest_ms = if message.content.letter.is_some() { 0 } else { message.appended_ms };
+        let topic = self.topic(self.subscription(name)?.topic)?;
+        for (place, message) in &topic.messages {
+            // The publish time of a dead letter or a half message precedes its append, and the model doesn't know it.
+            let may_be_half = topic.partitions[place.partition as usize].newest_half_message_ms > 0;
+            let earliest_ms = if may_be_half || message.content.letter.is_some() { 0 } else { message.appended_ms };
             let is_near = earliest_ms < time_ms + MINUTE_MS && time_ms < message.seen_ms + MINUTE_MS;
             unspecified_if(minutes_ago > 0 && is_near)?;
             if minutes_ago > 0 && earliest_ms > time_ms {
@@ -258,6 +261,7 @@ impl Model {
             }
         }
         let owed = if force { Vec::new() } else { self.backlog(self.subscription(name)?) };
+        self.end_leases(|subscription| subscription.name == name);
         self.seek(name, |place| (later.contains(&place) || !owed.contains(&place)).then(|| later.contains(&place)))
     }
 
