@@ -171,8 +171,11 @@ impl Model {
     /// segment in the same way, even if it is discarded.
     pub(crate) fn overdue_removal(&self, name: TopicName) -> Option<(&'static str, Place)> {
         let mut youngest = self.clone();
-        let Topic { messages, partitions, has_had_letter, has_been_named, .. } = youngest.topics.get_mut(&name)?;
+        let Topic { messages, partitions, has_had_letter, has_been_named, settings, .. } =
+            youngest.topics.get_mut(&name)?;
         *has_had_letter |= *has_been_named;
+        // A limit on messages needn't remove an owed message that shares its segment with newer ones.
+        settings.max_messages.take_if(|_| !settings.is_queue);
         for (place, message) in messages {
             let partition = &partitions[place.partition as usize];
             let newest_unreadable_ms = partition.newest_deleted_ms.max(partition.newest_half_message_ms);
