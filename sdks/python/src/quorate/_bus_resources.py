@@ -70,6 +70,8 @@ class BusResources:
         found = await self._client.subscriptions.create(
             f"{self._name}.task.{name}" if kind == "task" else f"{self._name}.{self._service}.on.{name}",
             f"{self._name}.{kind}s",
+            # A new service gets no earlier events, even if their topic is a queue.
+            start="latest" if kind == "event" else None,
             filter=f'attributes.{kind} == "{name}"',
             ordered=ordered,
             retry=own.get("retry", self._retry),

@@ -142,7 +142,8 @@ impl Work {
         if std::mem::replace(&mut self.settled, offset) == offset {
             return Some(self.oldest);
         }
-        self.block(None);
+        // A Kafka group holds messages wherever the settled offset is, and its publishers must stay refused.
+        self.blocked.take_if(|(blocker, _)| !matches!(blocker, Blocker::Group(_) | Blocker::Coordinator));
         self.oldest = OldestJob::default();
         None
     }
@@ -257,5 +258,21 @@ impl CleanupStatus {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, Work>> {
         self.work.lock()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_stays_the_blocker_while_publishes_move_the_settled_offset() {
+        for (blocker, stays) in [(Blocker::Group("g".to_owned()), true), (Blocker::Subscription("s".to_owned()), false)]
+        {
+            let mut work = Work::default();
+            work.block(Some(blocker));
+            work.settle(Some(Offset::new(5)), None);
+            assert_eq!(work.blocked.is_some(), stays);
+        }
     }
 }
