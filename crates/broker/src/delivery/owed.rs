@@ -20,7 +20,7 @@ use prost::Message;
 use quorate_model::access::is_redrive;
 use quorate_model::meta::catalog::{Kind, Owner};
 use quorate_model::partition::OffsetSet;
-use quorate_model::partition::subscription::{Snapshot, SubscriptionSnapshot, SubscriptionState};
+use quorate_model::partition::subscription::{ExclusionCounters, Snapshot, SubscriptionSnapshot, SubscriptionState};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{Offset, PartitionMachine, SubscriptionInfo};
 use quorate_proto::catalog::Snapshot as StoredSnapshot;
@@ -151,13 +151,21 @@ fn holding_end(led: &LedPartition<'_>, machine: &PartitionMachine, info: &Subscr
 
     let mut end = END;
     for other in led.map.subscriptions_of(led.id.topic) {
-        if other.id != info.id && other.filter.is_empty() {
+        if other.id != info.id && takes_all(led, machine, other) {
             // The start at its creation counts too, or a seek forward would hand back the acknowledged letters.
             let sought = machine.subscriptions().get(other.id).map_or(END, SubscriptionState::start);
             end = end.min(other.start_of(led.id.index)).min(sought);
         }
     }
     end
+}
+
+/// Whether a subscription has no filter, and has never skipped a message of the partition by an earlier one.
+fn takes_all(led: &LedPartition<'_>, machine: &PartitionMachine, info: &SubscriptionInfo) -> bool {
+    // A mirror or a restore copies the positions without the counters.
+    let is_counted =
+        !led.map.imports.contains_key(&led.id.topic) || led.map.subscription_updated_ms(info) <= info.created_ms;
+    info.filter.is_empty() && is_counted && machine.subscriptions().excluded(info.id) == ExclusionCounters::default()
 }
 
 /// The names and positions of the partition's Pub/Sub snapshots, without those whose permissions were revoked.
