@@ -37,6 +37,17 @@ fn a_cycle_of_dead_letter_policies_is_refused() {
 }
 
 #[test]
+fn a_dead_letter_topic_whose_name_leaves_no_room_for_its_holder_is_refused() {
+    let cluster = Cluster::start(1);
+    let long = "d".repeat(234);
+    for topic in ["jobs", &long] {
+        cluster.line(&format!("topic create {topic} --partitions 1")).ok();
+    }
+    let created = cluster.line(&format!("subscription create workers --topic jobs --dead-letter-topic {long}"));
+    created.fails(1, &["234 characters", "is 233"]);
+}
+
+#[test]
 fn dlq_ls_does_not_count_a_shared_dead_letter_topic_for_each_of_its_subscriptions() {
     let cluster = Cluster::start(1);
     for topic in ["jobs", "dead"] {

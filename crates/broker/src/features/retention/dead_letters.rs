@@ -31,7 +31,7 @@ impl LedPartition<'_> {
             return Ok(true);
         }
 
-        // A copy gets its subscriptions from its source.
+        // A copy gets its holder from its source. Until then it keeps the letters, as that source does.
         if !is_importing
             && let Err(error) = self.cluster.hold_dead_letters(&self.topic, Deadline::after(PEER_CALL_TIMEOUT)).await
             && let Some(times) = LOGGED.note(topic.get(), "holder")

@@ -8,12 +8,17 @@
 use std::collections::BTreeSet;
 
 use futures::future::BoxFuture;
+use quorate_model::limits::NAME_BYTES_MAX;
 use quorate_model::meta::cleanup::CleanupChange;
+use quorate_model::names::REDRIVE_PREFIX;
 use quorate_model::{ClusterMap, NewSubscription, Reason, SubscriptionInfo, SubscriptionName, TopicId, TopicName};
 use quorate_proto::v1;
 
 use crate::platform::error::ApiError;
 use crate::session::Session;
+
+/// The longest name of a dead-letter topic. It is part of the name of the subscription that holds the letters.
+const TOPIC_NAME_BYTES_MAX: usize = NAME_BYTES_MAX - REDRIVE_PREFIX.len();
 
 /// Where the dead-letter policy of a subscription's creation or update comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -103,8 +108,13 @@ impl Session {
         // The state machine has errors of its own for a missing topic, and for the subscription's own topic.
         let Some(topic) = map.topic_by_id(to).filter(|_| to != from) else { return Ok(()) };
 
+        let length = topic.name.as_str().len();
         let why = if map.cleanup(to).compacts {
             "is compacted, so it would keep only the last dead letter of each key".to_owned()
+        } else if length > TOPIC_NAME_BYTES_MAX {
+            format!(
+                "has a name of {length} characters, and the limit for a dead-letter topic is {TOPIC_NAME_BYTES_MAX}"
+            )
         } else if let Some(last) = last_on_path(map, to, from) {
             let last = self.subscription_label(map, last);
             format!("would close a cycle: {last} sends dead letters back to this subscription's topic")
