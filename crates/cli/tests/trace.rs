@@ -150,6 +150,7 @@ fn the_trace_follows_routes_transactions_and_dead_letters() {
     let spread = eventually("all are routed", || Some(read("spread")).filter(|all| all.len() == 14));
     let traced = trace(read("dead")[11]["message_id"].as_str().unwrap());
     let copy = spread.iter().find(|it| it["data"] == "d").unwrap();
+    // The first subscription is the holder of the dead letters.
     assert_eq!(traced["subscriptions"][1]["copies"][0]["message_id"], copy["message_id"], "{traced}");
 }
 
