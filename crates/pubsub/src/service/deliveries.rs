@@ -12,6 +12,7 @@ use quorate_model::{AckId, ClusterMap, MessageId, Reason, Record, SubscriptionIn
 
 use super::documents::Stored;
 use super::errors::of_ack_ids;
+use super::settings::RETENTION_MS_DEFAULT;
 use super::subscriptions::attached;
 use super::{PubSub, Result, fields};
 use crate::google as g;
@@ -96,8 +97,8 @@ impl Subscriber {
         let (info, settings) = attached(map, &name.local)?;
         let topic =
             map.topic_by_id(info.topic).map(|topic| TopicSettings::load(map, topic.name.as_str())).transpose()?;
-        let retention_ms =
-            topic.flatten().filter(|_| settings.retention_ms > 0).map(|it| it.retention_ms.max(settings.retention_ms));
+        let is_chosen = ![0, RETENTION_MS_DEFAULT].contains(&settings.retention_ms);
+        let retention_ms = topic.flatten().filter(|_| is_chosen).map(|it| it.retention_ms.max(settings.retention_ms));
         let is_exactly_once = settings.exactly_once;
         let restored_ms = settings.restored_ms;
         Ok(Self { session: session.clone(), name, info, is_exactly_once, retention_ms, restored_ms })

@@ -12,6 +12,13 @@ use crate::names::Project;
 use crate::stored::SubscriptionSettings;
 use crate::{filter, google as g};
 
+/// Google's default of a subscription's `message_retention_duration`. The stored settings don't say whether it was
+/// chosen, so this value expires no message.
+pub(super) const RETENTION_MS_DEFAULT: u64 = 7 * DAY_MS;
+
+/// Google's default of `expiration_policy.ttl`. This value deletes no subscription that has a backlog.
+pub(super) const TTL_MS_DEFAULT: u64 = 31 * DAY_MS;
+
 pub(super) fn check_supported(given: &g::Subscription) -> Result<()> {
     fields::refuse_unless_empty(&[
         ("bigquery_config", given.bigquery_config.is_empty()),
@@ -31,14 +38,14 @@ pub(super) fn ack_deadline_ms(given: &g::Subscription) -> Result<u64> {
 }
 
 pub(super) fn retention_ms(given: &g::Subscription) -> Result<u64> {
-    millis("message_retention_duration", given.message_retention_duration, RETENTION_MS, 7 * DAY_MS)
+    millis("message_retention_duration", given.message_retention_duration, RETENTION_MS, RETENTION_MS_DEFAULT)
 }
 
 /// How long the subscription may be unused before it expires. 0 means that it never expires.
 pub(super) fn ttl_ms(given: &g::Subscription) -> Result<u64> {
     given
         .expiration_policy
-        .map_or(Ok(31 * DAY_MS), |policy| millis("expiration_policy.ttl", policy.ttl, DAY_MS..=u64::MAX, 0))
+        .map_or(Ok(TTL_MS_DEFAULT), |policy| millis("expiration_policy.ttl", policy.ttl, DAY_MS..=u64::MAX, 0))
 }
 
 /// Refuses a subscription that would expire before its messages do.
