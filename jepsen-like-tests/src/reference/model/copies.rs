@@ -74,6 +74,7 @@ impl Model {
             self.leave_out(*kind);
         }
         for topic in self.topics.values_mut() {
+            topic.is_copy = true;
             topic.partitions.iter_mut().for_each(|partition| partition.has_pending_gap = true);
             // Retention counts a message's age from its arrival in the new cluster.
             topic.messages.values_mut().for_each(|message| message.seen_ms = self.now_ms);

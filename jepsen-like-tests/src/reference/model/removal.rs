@@ -171,9 +171,13 @@ impl Model {
     /// segment in the same way, even if it is discarded.
     pub(crate) fn overdue_removal(&self, name: TopicName) -> Option<(&'static str, Place)> {
         let mut youngest = self.clone();
-        let Topic { messages, partitions, has_had_letter, has_been_named, settings, .. } =
+        let Topic { messages, partitions, has_had_letter, has_been_named, is_copy, settings, .. } =
             youngest.topics.get_mut(&name)?;
         *has_had_letter |= *has_been_named;
+        // Dead letters stay held if an unfiltered subscription may have passed one, which a copy can't rule out.
+        let mut unfiltered = self.subscriptions_of(name).filter(|subscription| subscription.filter == Filter::None);
+        let may_have_passed = unfiltered.any(|subscription| *is_copy || subscription.totals.unmatched > 0);
+        settings.acknowledged_ms.take_if(|_| *has_had_letter && may_have_passed && !settings.is_queue);
         // A limit on messages needn't remove an owed message that shares its segment with newer ones.
         settings.max_messages.take_if(|_| !settings.is_queue);
         for (place, message) in messages {
@@ -282,9 +286,12 @@ impl Model {
     fn awaits_redrive(&self, name: TopicName, place: Place, message: &Message) -> bool {
         let mut policies = self.subscriptions.values().filter_map(|subscription| subscription.dead_letters);
         let holds_letters = self.topics[&name].has_had_letter || policies.any(|policy| policy.topic == name);
-        let is_given = |it: &Subscription| {
-            it.first_offsets.get(place.partition as usize).is_none_or(|first| place.offset >= *first)
-                || it.entries.get(&place).is_some_and(|entry| entry.state != State::Skipped(Skip::Start))
+        let is_given = |it: &Subscription| match it.entries.get(&place).map(|entry| entry.state) {
+            Some(State::Skipped(Skip::Filter)) => false,
+            Some(State::Skipped(Skip::Start)) => {
+                it.first_offsets.get(place.partition as usize).is_none_or(|first| place.offset >= *first)
+            }
+            _ => true,
         };
         let mut unfiltered = self.subscriptions_of(name).filter(|it| it.filter == Filter::None);
         holds_letters && !message.is_redriven && !unfiltered.any(is_given)

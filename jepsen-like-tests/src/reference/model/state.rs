@@ -195,6 +195,8 @@ pub(crate) struct Topic {
     pub(crate) has_had_letter: bool,
     /// A dead-letter policy has named the topic, perhaps for long enough to have the same effect.
     pub(crate) has_been_named: bool,
+    /// A restore or a mirror has created the topic.
+    pub(crate) is_copy: bool,
 }
 
 impl Topic {

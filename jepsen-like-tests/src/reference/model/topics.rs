@@ -94,6 +94,7 @@ impl Model {
             deduplicates_until_ms: None,
             has_had_letter: false,
             has_been_named: false,
+            is_copy: false,
         };
         self.topics.insert(name, topic);
         Ok(Answer::Done)
