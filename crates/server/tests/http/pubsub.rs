@@ -60,23 +60,29 @@ async fn messages_are_published_and_consumed_in_the_json_of_google() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_beyond_the_retention_of_its_subscription_counts_as_expired() {
+async fn a_message_expires_only_beyond_a_retention_that_its_subscription_has_chosen() {
     let mut cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;
     assert_eq!(call(&address, "PUT", "topics/orders", Json::Null).await.status, 200);
     let billing = json!({"topic": "projects/shop/topics/orders", "messageRetentionDuration": "600s"});
     assert_eq!(call(&address, "PUT", "subscriptions/billing", billing).await.status, 200);
+    let plain = json!({"topic": "projects/shop/topics/orders"});
+    assert_eq!(call(&address, "PUT", "subscriptions/plain", plain).await.status, 200);
     nodes::publish_with_retries(&address, "shop.orders", 0, "old").await;
     cluster.stop_node(1).await;
-    cluster.start_node_ahead(1, Duration::from_secs(3_600)).await;
+    cluster.start_node_ahead(1, Duration::from_hours(8 * 24)).await;
     nodes::ready(&address).await;
     nodes::publish_with_retries(&address, "shop.orders", 0, "new").await;
 
-    let pull = async || {
-        let pulled = call(&address, "POST", "subscriptions/billing:pull", json!({"maxMessages": 10})).await.json();
+    let pull = async |name: &str| {
+        let path = format!("subscriptions/{name}:pull");
+        let pulled = call(&address, "POST", &path, json!({"maxMessages": 10})).await.json();
         pulled["receivedMessages"][0]["message"]["data"].as_str().map(str::to_owned)
     };
-    assert_eq!(nodes::eventually("a message is delivered", pull).await, "bmV3", "only the new one");
+    // The data is "old" and "new" in Base64.
+    for (name, first) in [("plain", "b2xk"), ("billing", "bmV3")] {
+        assert_eq!(nodes::eventually("a message is delivered", async || pull(name).await).await, first, "{name}");
+    }
     let request = v1::GetSubscriptionRequest { name: "shop.billing".to_owned(), without_status: false };
     let response = nodes::subscriptions(&address).await.get_subscription(request).await.unwrap().into_inner();
     let status = response.subscription.unwrap().partition_status.remove(0);
