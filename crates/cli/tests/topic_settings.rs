@@ -23,7 +23,8 @@ fn every_topic_setting_survives_a_restart_a_restore_and_a_mirror() {
     let changeable = |number: u32| {
         format!(
             "--retention {number}d --retention-bytes {number}GiB --retention-messages {number}000 \
-             --max-message-bytes {number}KiB --deduplication-window {number}h --label round={number}"
+             --max-message-bytes {number}KiB --deduplication-window {number}h --label round={number} \
+             --retention-acknowledged {number}h"
         )
     };
     let fixed = "--keyed --partitioner murmur2 --partitions 2 --replication-factor 2";
@@ -50,6 +51,6 @@ fn every_topic_setting_survives_a_restart_a_restore_and_a_mirror() {
     source.line(&format!("topic update all {}", changeable(3))).ok();
     kafka_topics::set(&source, "all", "message.timestamp.type", "CreateTime");
     let updated = settings(&source, "all").unwrap();
-    assert_eq!(updated.iter().filter(|(name, value)| created[*name] != **value).count(), 5, "{updated:?}");
+    assert_eq!(updated.iter().filter(|(name, value)| created[*name] != **value).count(), 6, "{updated:?}");
     eventually("the changes are mirrored", || has(&target, "all", &updated));
 }
