@@ -66,7 +66,7 @@ pub struct Route {
     pub ordering_key: String,
     /// An expression for the new data. Empty: unchanged.
     pub data: String,
-    /// The topic for messages on which an expression fails. `None`: they are skipped.
+    /// The topic for messages on which an expression fails. `None`: they stay in the backlog.
     pub dead_letter_topic: Option<String>,
     /// The setting for unhealthy destinations. With `None`, a destination is skipped only if it has no leader.
     pub skip_unhealthy: Option<SkipUnhealthy>,

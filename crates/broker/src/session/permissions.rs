@@ -127,7 +127,7 @@ governed! {
     PreviewRemovalRequest |it, needs| match &it.target {
         Some(Target::Subscription(name)) => needs.on_attached(P::SubscriptionsGet, name),
         Some(Target::Topic(name)) => needs.on(P::TopicsGet, name),
-        None => {}
+        None => needs.on(P::TopicsGet, ""),
     };
     TestFilterRequest |it, needs| match &it.source {
         Some(Source::Subscription(name)) => needs.on_topic_of(P::TopicsRead, name),

@@ -74,7 +74,7 @@ pub(crate) struct Update {
     /// Leave messages as they are: remove all expressions for attributes, key and data
     #[arg(long, conflicts_with_all = ["set", "remove", "key", "data"])]
     unchanged: bool,
-    /// Skip messages for which an expression fails, instead of sending them to a dead-letter topic
+    /// Keep messages for which the route fails in its backlog, instead of sending them to a dead-letter topic
     #[arg(long, conflicts_with = "dead_letters")]
     no_dead_letters: bool,
     /// Skip a topic only if it takes no messages
@@ -105,7 +105,7 @@ struct Settings {
     /// Expression for the new data
     #[arg(long, value_name = "EXPRESSION")]
     data: Option<String>,
-    /// Dead-letter topic for messages for which an expression fails [default: none, they are skipped]
+    /// Dead-letter topic for messages for which an expression fails [default: none, they stay in the backlog]
     #[arg(long, value_name = "TOPIC")]
     dead_letters: Option<String>,
 }
@@ -324,7 +324,10 @@ impl Row {
             ("remove", or(&self.remove.join(" "), "nothing")),
             ("key", or(&self.key, "as it is")),
             ("data", or(&self.data, "as it is")),
-            ("dead letters", self.dead_letters.clone().unwrap_or_else(|| "none: skipped".to_owned())),
+            (
+                "dead letters",
+                self.dead_letters.clone().unwrap_or_else(|| "none: failed messages stay in the backlog".to_owned()),
+            ),
             ("etag", self.etag.clone()),
         ];
         let behind =

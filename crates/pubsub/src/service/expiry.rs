@@ -7,10 +7,12 @@ use quorate_broker::limits::SETTLEMENT_TIMEOUT;
 use quorate_broker::{ApiError, Deadline, Session};
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner};
 use quorate_model::{ClusterMap, Reason, SubscriptionId};
+use quorate_proto::v1;
 use tracing::info;
 
 use super::documents::{Stored, commit};
 use super::fields::HOUR_MS;
+use super::settings::TTL_MS_DEFAULT;
 use super::subscriptions::deletion;
 use crate::stored::{Snapshot, SubscriptionSettings};
 
@@ -47,6 +49,9 @@ async fn expire(session: &Session, periods_led: &mut u32) -> Result<(), ApiError
     for command in expired(&map, now_ms) {
         let kind = command.kind;
         let name = command.name.clone();
+        if kind == Kind::Subscription && is_kept_for_backlog(session, &map, &name).await {
+            continue;
+        }
         match carry_out(session, command).await {
             // A queue's subscription doesn't expire while that would drop its jobs.
             Err(error) if error.reason() == Reason::WouldDropMessages => {}
@@ -54,6 +59,22 @@ async fn expire(session: &Session, periods_led: &mut u32) -> Result<(), ApiError
         }
     }
     result
+}
+
+/// Whether an unused subscription stays, because only the default `ttl` would delete it, together with a backlog.
+async fn is_kept_for_backlog(session: &Session, map: &ClusterMap, name: &str) -> bool {
+    if map.subscription(name).is_none() || expiring(map, name).is_none_or(|it| it.ttl_ms != TTL_MS_DEFAULT) {
+        return false;
+    }
+    let request = v1::GetSubscriptionRequest { name: name.to_owned(), without_status: false };
+    let session = session.with_deadline(Deadline::after(SETTLEMENT_TIMEOUT));
+    let subscription = session.get_subscription(request).await.ok().and_then(|it| it.subscription);
+    subscription.is_none_or(|it| it.partition_status.iter().any(may_have_work))
+}
+
+fn may_have_work(status: &v1::SubscriptionPartitionStatus) -> bool {
+    let is_known = !status.unavailable && status.accuracy() == v1::Accuracy::Exact;
+    !is_known || status.backlog_messages > 0 || status.dead_letters_waiting > 0
 }
 
 async fn carry_out(session: &Session, command: CatalogCommand) -> Result<(), ApiError> {
@@ -111,6 +132,15 @@ mod tests {
         assert_eq!(names(RESOLUTION_MS + 106), ["idle", "monday"]);
         apply(settings(100, 9).write(&map, "idle", None));
         assert!(expiring(&apply(deletion(&map, "idle")), "idle").is_some());
+    }
+
+    #[test]
+    fn a_backlog_an_unsent_dead_letter_or_a_silent_partition_keeps_a_subscription() {
+        let idle = || v1::SubscriptionPartitionStatus { accuracy: v1::Accuracy::Exact.into(), ..Default::default() };
+        assert!(!may_have_work(&idle()));
+        assert!(may_have_work(&v1::SubscriptionPartitionStatus { backlog_messages: 1, ..idle() }));
+        assert!(may_have_work(&v1::SubscriptionPartitionStatus { dead_letters_waiting: 1, ..idle() }));
+        assert!(may_have_work(&v1::SubscriptionPartitionStatus { unavailable: true, ..idle() }));
     }
 
     #[test]
