@@ -1,12 +1,15 @@
 //! Resets an actor after a seek: it restarts at the new position and keeps its subscribers. Also passes redriven
 //! messages to the dispatcher.
 
+use std::sync::Arc;
+
 use quorate_consensus::RaftGroup;
 use quorate_model::partition::subscription::SubscriptionState;
 use quorate_model::partition::subscription::deliver::{DispatchLimits, Dispatcher, LeaseId};
 use quorate_model::{ClusterMap, SubscriptionId, SubscriptionInfo};
 use tokio::time::Instant;
 
+use super::clock::Clock;
 use super::commands::join;
 use super::delays::Delays;
 use super::{DispatchLoop, End, rules};
@@ -48,6 +51,8 @@ impl DispatchLoop {
         let info = map.subscription_by_id(subscription).ok_or(End::Deleted)?;
         self.generation = state.generation();
         self.redrives = redrives;
+        // A seek to a time keeps retries, whose stored due times are times of day.
+        self.clock = Clock::new(Arc::clone(&self.cluster.env));
         self.dispatcher = dispatcher(info, &map, &state, self.clock.now_ms());
         self.delays = Delays::default();
         let time_ms = self.clock.time_of_day_ms();
