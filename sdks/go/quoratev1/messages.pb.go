@@ -1208,7 +1208,7 @@ type ListMessagesRequest struct {
 	EndTime *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=end_time,json=endTime,proto3" json:"end_time,omitempty"`
 	// Only messages with this key. Empty: all.
 	OrderingKey string `protobuf:"bytes,5,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
-	// Only messages that match this filter, written as in Subscription. An evaluation error counts as no match. Empty:
+	// Only messages that match this filter, written as in Subscription. INVALID_FILTER: it fails for a message. Empty:
 	// all.
 	Filter string `protobuf:"bytes,6,opt,name=filter,proto3" json:"filter,omitempty"`
 	// Leave `data` empty.

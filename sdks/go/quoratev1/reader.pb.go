@@ -90,7 +90,7 @@ type ReadRequest struct {
 	AsBatches bool `protobuf:"varint,5,opt,name=as_batches,json=asBatches,proto3" json:"as_batches,omitempty"`
 	// Which replicas may serve the read.
 	Consistency Consistency `protobuf:"varint,6,opt,name=consistency,proto3,enum=quorate.v1.Consistency" json:"consistency,omitempty"`
-	// Only messages that match this filter, written as in Subscription. An evaluation error counts as no match. Can't be
+	// Only messages that match this filter, written as in Subscription. INVALID_FILTER: it fails for a message. Can't be
 	// combined with `as_batches`. Empty: all.
 	Filter string `protobuf:"bytes,7,opt,name=filter,proto3" json:"filter,omitempty"`
 	// Resumes an earlier read: the offset at which each partition starts, instead of its position. Without `partitions`,

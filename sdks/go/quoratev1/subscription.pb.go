@@ -3007,7 +3007,8 @@ type PreviewRemovalResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The messages that would be deleted from the topic. 0 for a subscription.
 	Messages uint64 `protobuf:"varint,1,opt,name=messages,proto3" json:"messages,omitempty"`
-	// The messages that would be deleted or skipped, although at least one subscription owes them.
+	// The messages that would be deleted or skipped, although at least one subscription owes them. For a queue, this
+	// includes the jobs that nobody has handled.
 	OwedMessages uint64 `protobuf:"varint,2,opt,name=owed_messages,json=owedMessages,proto3" json:"owed_messages,omitempty"`
 	// How many of them each subscription or route owes, as far as the caller may see it. Counts of 0 are left out.
 	Subscriptions map[string]uint64 `protobuf:"bytes,3,rep,name=subscriptions,proto3" json:"subscriptions,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
