@@ -11,10 +11,11 @@
 //! | module | what it does |
 //! |---|---|
 //! | `node` | starts and stops a broker, lists its tasks, and serves other nodes |
-//! | `features` | one folder for each feature, in the order of the next five rows |
+//! | `features` | one folder for each feature, in the order of the next six rows |
 //! | `features::{blobs, diagnostics, schemas}` | |
 //! | `features::{backup, catalog, kafka, kv, sagas}` | |
-//! | `features::{retention, streams, subscriptions, topics}` | |
+//! | `features::{retention, streams, subscriptions}` | |
+//! | `features::topics` | |
 //! | `features::{erasure, messages, rewrites}` | |
 //! | `features::{iam, push, requests, routes, schedules, tier, transactions}` | |
 //! | `control` | the operators' calls for nodes, replicas and leaders |

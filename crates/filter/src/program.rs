@@ -151,8 +151,8 @@ pub(crate) fn to_bool(value: &dyn Val) -> Result<bool, FilterFailure> {
 }
 
 impl Variables<'_, '_> {
-    /// Evaluates an expression. Its outermost `||` and `&&` are evaluated here, because the `cel` crate reports only the
-    /// right operand's failure if both fail, and a missing value would then hide a real failure.
+    /// Evaluates an expression. Its outermost `||` and `&&` are evaluated here, because the `cel` crate reports only
+    /// the right operand's failure if both fail, and a missing value would then hide a real failure.
     fn value<'e, 'v>(
         &self,
         node: &'e Expression,

@@ -69,8 +69,8 @@ impl Checked<RecordBatch> {
         self.0.published_by(publisher).map(Checked)
     }
 
-    /// Lets `correct` change the attributes that only the broker may set. The batch is rebuilt only if `correct` returns
-    /// true for a record, and then names `publisher` as the publisher of all records.
+    /// Lets `correct` change the attributes that only the broker may set. The batch is rebuilt only if `correct`
+    /// returns true for a record, and then names `publisher` as the publisher of all records.
     pub(crate) fn with_provenance(
         self,
         to: PartitionId,

@@ -258,8 +258,8 @@ impl Run<'_> {
         Ok(work.left(&source, &progress) == Some(0))
     }
 
-    /// Publishes dead letters in their order, and acknowledges those that are confirmed. After a failure, it still waits
-    /// for the publishes in flight, which the next run would otherwise repeat.
+    /// Publishes dead letters in their order, and acknowledges those that are confirmed. After a failure, it still
+    /// waits for the publishes in flight, which the next run would otherwise repeat.
     async fn publish(&mut self, letters: Vec<Delivery>) -> Result<(), Failure> {
         let mut receipts = Vec::new();
         for letter in &letters {

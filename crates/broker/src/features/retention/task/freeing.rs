@@ -90,8 +90,8 @@ impl LedPartition<'_> {
         Ok(None)
     }
 
-    /// The unneeded jobs that are old enough, and the bytes of those that no trim will free. `None` if they aren't worth
-    /// a rewrite.
+    /// The unneeded jobs that are old enough, and the bytes of those that no trim will free. `None` if they aren't
+    /// worth a rewrite.
     async fn worth_freeing(&self, stored: &StoredJobs, unneeded: &Unneeded) -> Option<(OffsetSet, u64)> {
         let Unneeded { ref offsets, oldest_kept, old_ms, is_short } = *unneeded;
         let freed_bytes = |offsets: &OffsetSet| stored.bytes_of(&offsets.clone().within(&(oldest_kept..END)));

@@ -106,7 +106,8 @@ impl Session {
             return Err(ApiError::new(Reason::WouldDropMessages, text).with("partition", &partition.id.index));
         }
 
-        // Messages that aren't searched yet count as owed, and would be delivered again. Each call continues the search.
+        // Messages that aren't searched yet count as owed, and would be delivered again. Each call continues the
+        // search.
         loop {
             let counted = self.count_owed_in(partition, info.name.as_str(), to, true, deadline).await?;
             if !counted.estimated {
