@@ -690,7 +690,7 @@ tests:
       - alertname: QuorateBreakerOpen
         eval_time: 11m
 
-  - name: QuorateFilterFailed fires across a change of leader, and is silent after a quick repair
+  - name: QuorateFilterFailed fires across a change of leader
     external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
     interval: 15s
     input_series:
@@ -698,8 +698,6 @@ tests:
         values: '1x4 stale'
       - series: 'quorate_subscription_filter_failed{job="quorate", instance="b2", topic="orders", subscription="billing", partition="0"}'
         values: '_x5 0 1x10'
-      - series: 'quorate_subscription_filter_failed{job="quorate", instance="b1", topic="orders", subscription="shipping", partition="0"}'
-        values: '0x8 1 0x8'
     alert_rule_test:
       - alertname: QuorateFilterFailed
         eval_time: 3m
@@ -710,6 +708,15 @@ tests:
               action: Run `quorate diagnose backlog`. Change the filter, add a dead-letter topic, or delete the message.
               runbook: docs/operating/alerts.md#quoratefilterfailed
               runbook_url: https://git.example.com/quorate/docs/operating/alerts.md#quoratefilterfailed
+
+  - name: QuorateFilterFailed is silent after a quick fix
+    interval: 15s
+    input_series:
+      - series: 'quorate_subscription_filter_failed{job="quorate", instance="b1", topic="orders", subscription="shipping", partition="0"}'
+        values: '0x8 1 0x8'
+    alert_rule_test:
+      - alertname: QuorateFilterFailed
+        eval_time: 3m
 
   - name: QuorateSagaStuck fires
     external_labels: { quorate_docs_url: "https://git.example.com/quorate" }
