@@ -225,7 +225,7 @@ impl Dispatch {
         }
     }
 
-    /// What one subscription owes, as far as that is known within [`STATUS_TIMEOUT`].
+    /// Finds the messages that one subscription owes, searching for at most [`STATUS_TIMEOUT`].
     pub(crate) async fn owed_by(&self, led: &LedPartition<'_>, subscription: &SubscriptionInfo) -> Owed {
         self.scans.owed_by(led, subscription, Instant::now() + STATUS_TIMEOUT).await
     }

@@ -55,7 +55,7 @@ pub(crate) enum Holder {
     Snapshot(String),
 }
 
-/// What each holder of a partition owes.
+/// The owed messages of each holder of a partition.
 #[derive(Debug, Default)]
 pub(crate) struct OwedByAll {
     /// The partition's number of seeks before the positions were read. Replicas refuse a trim if it has changed since.
@@ -91,7 +91,7 @@ impl Backlog {
 }
 
 impl Scans {
-    /// What a partition's subscriptions and Pub/Sub snapshots owe. A topic that is no queue only trims, so each filter
+    /// Finds the owed messages of all subscriptions and Pub/Sub snapshots. An ordinary topic only trims, so each filter
     /// is evaluated only up to its first owed message there.
     pub(crate) async fn owed_by_all(&self, led: &LedPartition<'_>) -> OwedByAll {
         let (seeks, end) = led.look(|machine| (machine.subscriptions().seeks(), machine.stable_offset()));
@@ -118,7 +118,7 @@ impl Scans {
         OwedByAll { seeks, end, holders }
     }
 
-    /// What one subscription owes, as far as that is known at `until`.
+    /// Finds the messages that one subscription owes. The search waits no longer than `until`.
     pub(crate) async fn owed_by(&self, led: &LedPartition<'_>, info: &SubscriptionInfo, until: Instant) -> Owed {
         self.backlog_of(led, info, Goal::ALL, until).await.0.into_owed(END)
     }

@@ -33,7 +33,7 @@ pub(super) struct LaneReader<'a> {
     late_reads: usize,
 }
 
-/// What is known about one lane, for one holder. It is valid until a settled message becomes unsettled again.
+/// The scan of one lane for one holder. It is valid until a settled message becomes unsettled again.
 pub(super) struct LaneScan {
     lane: Lane,
     /// The lane's messages before this offset have been found.

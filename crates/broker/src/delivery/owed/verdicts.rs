@@ -39,7 +39,7 @@ impl Goal {
     pub(crate) const ALL: Self = Self::Before(END);
 }
 
-/// What all searches of a node share.
+/// The runtime and the read permits that all searches of a node share.
 pub(super) struct Searchers {
     runtime: Handle,
     /// Only one search reads the local log at a time, which leaves CPU for other work.

@@ -1,4 +1,4 @@
-//! What a caller may see of a partition's retention.
+//! Hides the names in a partition's retention status that a caller may not see.
 
 use quorate_model::access::Permission;
 use quorate_proto::v1;

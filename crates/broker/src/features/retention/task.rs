@@ -48,7 +48,7 @@ struct Retainer {
     rewriter: Arc<Rewriter>,
 }
 
-/// What a leader remembers about one partition during its term.
+/// A leader's retention state for one partition. It is dropped when the term ends.
 #[derive(Default)]
 struct RetentionState {
     term: u64,

@@ -48,7 +48,7 @@ pub(crate) struct Rewriter {
     has_waiting_queue: AtomicBool,
 }
 
-/// What a leader remembers about one partition's rewrites during its term.
+/// A leader's state for one partition's rewrites. It is dropped when the term ends.
 #[derive(Default)]
 pub(crate) struct RewriteState {
     leftover_search: Option<LeftoverSearch>,
