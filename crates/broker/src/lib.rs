@@ -66,6 +66,7 @@ pub use access::needs::Needs;
 pub use access::scram;
 pub use access::tokens;
 pub use control::membership::older_copy::refuse_older_copy;
+pub use control::membership::tls_names::is_certifiable;
 pub use control::membership::{identity, readiness};
 pub use delivery::consumers::attach::Lost;
 pub use delivery::dispatch::{AckAction, AckKind, AckOutcome, AckResult, Credit, Delivery, DeliveryMemory};

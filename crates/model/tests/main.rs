@@ -37,6 +37,7 @@ mod rewrites;
 mod routes;
 mod scenarios;
 mod subscription_size;
+mod tls_names;
 mod topic_options;
 mod traces;
 mod transactions;

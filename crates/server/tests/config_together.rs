@@ -38,6 +38,10 @@ fn settings_that_contradict_each_other_are_refused_with_both_values() {
         ("listen.kafka=127.0.0.1:50051", "listen.kafka: 127.0.0.1:50051 has the same port as listen.client"),
         ("listen.kafka=0.0.0.0:9092", "node.kafka_address: expected an address that others can connect to"),
         ("node.kafka_address=kafka-1:9092", "node.kafka_address: needs listen.kafka"),
+        ("tls.names=bus,bus:50051", "without a port or a wildcard, which \"bus:50051\" isn't"),
+        ("tls.names=*.example.com", "which \"*.example.com\" isn't"),
+        ("tls.names=Node-2.Quorate.Internal.", "DNS names outside quorate.internal"),
+        (&format!("tls.names={}", ["bus"; 33].join(",")), "at most 32 names, and this has 33"),
         ("cluster.join=a:1", "cluster.join: can't be combined with cluster.voters"),
     ];
 

@@ -54,6 +54,8 @@ pub const TOPICS_MAX: usize = 10_000;
 pub const NODES_MAX: usize = 1_000;
 /// Longest name of a node's zone.
 pub const ZONE_BYTES_MAX: usize = 63;
+/// Maximum number of names in a node's `tls.names`.
+pub const TLS_NAMES_MAX: usize = 32;
 /// Target number of replicas of the metadata group. A cluster that was bootstrapped with more keeps them.
 pub const METADATA_REPLICAS: usize = 3;
 /// Maximum number of concurrent replica moves in the cluster, manual and automatic together.

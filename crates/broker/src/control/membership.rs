@@ -13,4 +13,5 @@ pub(crate) mod older_copy;
 pub mod readiness;
 pub(crate) mod registration;
 pub(crate) mod skipped_ids;
+pub(crate) mod tls_names;
 pub(crate) mod upgrade;

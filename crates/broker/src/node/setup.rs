@@ -161,6 +161,7 @@ fn startup_config(config: &Settings, env: &dyn Env, addresses: &Addresses, store
         may_hold_upgrade: config.cluster.hold_upgrade,
         expires_without_subscriber: config.expire_without_subscriber,
         kafka_limits: config.kafka,
+        tls_names: config.tls.names.clone(),
     }
 }
 

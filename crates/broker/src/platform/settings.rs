@@ -155,6 +155,8 @@ pub struct TlsConfig {
     pub files: Option<TlsFiles>,
     /// Certificate authorities of clients; `None`: clients aren't asked for a certificate.
     pub client_ca_file: Option<PathBuf>,
+    /// Further DNS names and IP addresses for this node's certificate from the cluster's CA.
+    pub names: Vec<String>,
 }
 
 /// A certificate and its private key, in PEM format.

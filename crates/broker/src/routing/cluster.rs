@@ -86,6 +86,8 @@ pub(crate) struct StartupConfig {
     /// Whether the node runs with `retention.expire_without_subscriber`.
     pub(crate) expires_without_subscriber: bool,
     pub(crate) kafka_limits: KafkaLimits,
+    /// The node's `tls.names`.
+    pub(crate) tls_names: Vec<String>,
     /// When the node started, in ms since 1970.
     pub(crate) started_ms: u64,
 }

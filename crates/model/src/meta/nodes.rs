@@ -88,6 +88,11 @@ impl ClusterMap {
     pub fn kafka_address(&self, node: NodeId) -> Option<&str> {
         self.details.kafka_addresses.get(&node).map(String::as_str)
     }
+
+    /// The names that a node's certificate covers beside the hosts of its addresses.
+    pub fn tls_names(&self, node: NodeId) -> &[String] {
+        self.parts.tls_names.get(&node).map(Vec::as_slice).unwrap_or_default()
+    }
 }
 
 impl MetaMachine {
@@ -108,7 +113,27 @@ impl MetaMachine {
                 let changed = self.set_kafka_address(node, address);
                 Ok(self.reply_with_version(changed))
             }
+            NodeCommand::SetTlsNames { node, names } => {
+                self.known_node(node)?;
+                names.iter().try_for_each(|name| check_address("tls.names", name))?;
+                let changed = self.set_tls_names(node, names);
+                Ok(self.reply_with_version(changed))
+            }
         }
+    }
+
+    /// Replaces the further names of a node's certificate. Returns whether they have changed.
+    fn set_tls_names(&mut self, node: NodeId, names: Vec<String>) -> bool {
+        if self.parts.tls_names.get(&node).map(Vec::as_slice).unwrap_or_default() == names {
+            return false;
+        }
+        let all = &mut Arc::make_mut(&mut self.parts).tls_names;
+        if names.is_empty() {
+            all.remove(&node);
+        } else {
+            all.insert(node, names);
+        }
+        true
     }
 
     /// Sets or removes a node's address for Kafka clients. Returns whether the address has changed.
@@ -218,6 +243,7 @@ impl MetaMachine {
         self.nodes.draining.remove(&node);
         self.nodes.removed.insert(node);
         self.set_kafka_address(node, None);
+        self.set_tls_names(node, Vec::new());
         self.unpin_all();
         self.raise_level();
         Ok(self.reply_with_version(true))

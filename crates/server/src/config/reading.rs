@@ -8,6 +8,9 @@ mod stores;
 
 use std::path::PathBuf;
 
+use quorate_broker::is_certifiable;
+use quorate_model::limits::TLS_NAMES_MAX;
+
 use super::keys::{self, KEYS, Kind};
 use super::layers::{Layers, expected};
 use super::problem::{ConfigError, Origin, Problem};
@@ -113,7 +116,19 @@ impl Reading {
             }
         };
         let client_ca_file = self.text("tls.client_ca_file").filter(|text| !text.is_empty()).map(PathBuf::from);
-        TlsConfig { files, client_ca_file }
+        TlsConfig { files, names: self.tls_names(), client_ca_file }
+    }
+
+    fn tls_names(&mut self) -> Vec<String> {
+        let names = self.list("tls.names");
+        if names.len() > TLS_NAMES_MAX {
+            self.invalid("tls.names", format!("at most {TLS_NAMES_MAX} names, and this has {}", names.len()));
+        }
+        if let Some(wrong) = names.iter().find(|name| !is_certifiable(name)) {
+            let expected = "DNS names outside quorate.internal, or IP addresses, without a port or a wildcard";
+            self.invalid("tls.names", format!("{expected}, which {wrong:?} isn't"));
+        }
+        names
     }
 
     fn jwt(&mut self) -> Option<JwtConfig> {

@@ -10,10 +10,11 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, date_time_ymd,
 };
-use tokio_rustls::rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
+use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 use tracing::info;
 
-use crate::net::node_tls::{ANY_NODE, NODE_DOMAIN, name};
+use super::tls_names::is_certifiable;
+use crate::net::node_tls::{ANY_NODE, name};
 use crate::platform::background::report;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -47,19 +48,18 @@ fn next(map: &ClusterMap) -> Option<Result<CertificateCommand, rcgen::Error>> {
         return (map.access.mode != AccessMode::Open).then(bootstrap);
     };
     map.access.certificates.nodes.iter().find_map(|(node, known)| {
-        let hosts = hosts(map.nodes.get(node)?, map.kafka_address(*node));
+        let hosts = hosts(map.nodes.get(node)?, map.kafka_address(*node), map.tls_names(*node));
         let is_due = known.certificate.is_empty() || known.hosts != hosts;
         is_due.then(|| sign(&map.access.certificates.authority, key, *node, &known.public_key, hosts))
     })
 }
 
-/// The hosts of a node's addresses that are valid names in a certificate.
-fn hosts(info: &NodeInfo, kafka_address: Option<&str>) -> Vec<String> {
+/// The names that a node's certificate covers: the hosts of its addresses, and its `tls.names`.
+fn hosts(info: &NodeInfo, kafka_address: Option<&str>, names: &[String]) -> Vec<String> {
     let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']).to_owned());
     let addresses = [info.client_address.as_str(), info.peer_address.as_str()].into_iter().chain(kafka_address);
-    let hosts: BTreeSet<String> = addresses.filter_map(host).collect();
-    let is_usable = |host: &String| ServerName::try_from(host.as_str()).is_ok() && !host.ends_with(NODE_DOMAIN);
-    hosts.into_iter().filter(is_usable).collect()
+    let hosts: BTreeSet<String> = addresses.filter_map(host).chain(names.iter().cloned()).collect();
+    hosts.into_iter().filter(|host| is_certifiable(host)).collect()
 }
 
 fn authority() -> Result<CertificateParams, rcgen::Error> {
@@ -164,9 +164,9 @@ mod tests {
 
         let (authority, key) = new_authority().unwrap();
         let (_, public_key) = new_key().unwrap();
-        let hosts = hosts(&map.nodes[&node], Some("kafka-3.example.com:9092"));
-        assert_eq!(hosts, ["::1", "broker-3", "kafka-3.example.com"]);
-        assert_eq!(super::hosts(&info("node-2.quorate.internal"), None), ["::1"], "another node's name");
+        let hosts = hosts(&map.nodes[&node], Some("kafka-3.example.com:9092"), &["bus".to_owned()]);
+        assert_eq!(hosts, ["::1", "broker-3", "bus", "kafka-3.example.com"]);
+        assert_eq!(super::hosts(&info("node-2.quorate.internal"), None, &[]), ["::1"], "another node's name");
         let CertificateCommand::Issue { signed, .. } = sign(&authority, &key, node, &public_key, hosts).unwrap() else {
             panic!("no certificate")
         };

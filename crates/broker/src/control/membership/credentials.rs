@@ -9,6 +9,7 @@ use tracing::info;
 
 use super::authority::new_key;
 use super::identity::IdentityError;
+use super::tls_names;
 use crate::platform::background::{Pauses, report};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -67,6 +68,11 @@ impl Credentials {
                 self.keep(NodeCredentials { key, public_key, ..NodeCredentials::default() }).await?
             }
         };
+
+        // The names precede the request, so that clients never meet a first certificate that lacks them.
+        if let Some(command) = tls_names::update(map, node, &self.cluster.config.tls_names) {
+            return self.cluster.change(&command, Deadline::after(PEER_CALL_TIMEOUT)).await.map(drop);
+        }
 
         let known = certificates.nodes.get(&node).filter(|known| known.public_key == own.public_key);
         let command = match known {

@@ -128,8 +128,8 @@ impl PeerService {
         Ok(wire::JoinResponse { cluster: self.cluster.config.name.clone(), node_id: node.get(), cluster_map: map })
     }
 
-    /// Assigns a new node id to a node that has lost its data directory. The response is empty if the cluster knows of
-    /// no earlier directory of that node.
+    /// Assigns a new node id to a node that has lost its data directory, or that joins with an administrator's key
+    /// instead of an invitation. For any other node, the response is empty.
     pub(super) async fn rejoin_here(&self, request: wire::EnrollRequest) -> Result<wire::JoinResponse, ApiError> {
         let node = request.node.ok_or_else(|| ApiError::missing("node"))?;
         let map = self.cluster.map.current();
@@ -137,20 +137,18 @@ impl PeerService {
         let was_removed = node.node_id != 0
             && !map.metadata.replicas.is_empty()
             && !map.nodes.contains_key(&NodeId::new(node.node_id));
-        if !was_removed
-            && !map
-                .nodes
-                .values()
-                .any(|known| known.peer_address == node.peer_address && known.store_id != node.store_id)
-        {
+        let is_lost =
+            map.nodes.values().any(|known| known.peer_address == node.peer_address && known.store_id != node.store_id);
+        let administrator = map.caller(&hash(&request.secret)).filter(|caller| map.access.is_administrator(caller));
+        let is_invited = node.node_id == 0 && administrator.is_some();
+        if !(was_removed || is_lost || is_invited) {
             return Ok(wire::JoinResponse::default());
         }
         let node = Some(wire::RegisterRequest { node_id: 0, ..node });
         if !map.access.certificates.required && request.secret.is_empty() {
             return self.join_here(wire::JoinRequest { node, has_joined: false }).await;
         }
-        let Some(caller) = map.caller(&hash(&request.secret)).filter(|caller| map.access.is_administrator(caller))
-        else {
+        let Some(caller) = administrator else {
             let text = "to replace a lost disk in a closed cluster, set cluster.ca_file, and cluster.admin_key_file to an administrator's key";
             return Err(ApiError::new(Reason::CertificateRequired, text));
         };

@@ -78,10 +78,11 @@ fn of_route(command: &RouteCommand) -> Description {
 fn of_node(command: &NodeCommand) -> Description {
     let none = String::new;
     match command {
-        NodeCommand::Register { node, .. } => ("nodes.register", node.to_string(), none()),
+        NodeCommand::Register { node, .. }
+        | NodeCommand::SetKafkaAddress { node, .. }
+        | NodeCommand::SetTlsNames { node, .. } => ("nodes.register", node.to_string(), none()),
         NodeCommand::Join { info } => ("nodes.join", info.peer_address.clone(), none()),
         NodeCommand::Drain { node, .. } => ("nodes.drain", node.to_string(), none()),
-        NodeCommand::SetKafkaAddress { node, .. } => ("nodes.register", node.to_string(), none()),
         NodeCommand::Undrain { node } => ("nodes.undrain", node.to_string(), none()),
         NodeCommand::Remove { node } => ("nodes.remove", node.to_string(), none()),
     }

@@ -5,13 +5,13 @@
 
 mod obsolete;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use self::obsolete::{Part, Resources};
 use crate::access::Passwords;
 use crate::codec::{self, CodecError};
-use crate::ids::{PartitionId, SubscriptionId, TopicId};
+use crate::ids::{NodeId, PartitionId, SubscriptionId, TopicId};
 use crate::inventory::classify;
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::meta::cleanup::{CleanupByTopic, Erasure};
@@ -117,4 +117,6 @@ parts! {
     16 => partitions_since_ms: SharedMap<TopicId, u64>, Statistics;
     /// For each schedule, the last periods in which it ran until it was paused or got a new timing.
     20 => ended_periods: crate::meta::schedules::PeriodsBySchedule, Statistics;
+    /// The `tls.names` of each node that has any.
+    21 => tls_names: BTreeMap<NodeId, Vec<String>>, Nodes;
 }

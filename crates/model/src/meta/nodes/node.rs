@@ -58,4 +58,11 @@ pub enum NodeCommand {
         /// The address, as `host:port`; `None`: the node has no such listener.
         address: Option<String>,
     },
+    /// Record the names that a node's certificate covers beside the hosts of its addresses.
+    SetTlsNames {
+        /// The node.
+        node: NodeId,
+        /// DNS names and IP addresses.
+        names: Vec<String>,
+    },
 }

@@ -19,6 +19,14 @@ pub(super) const KEYS: &[Key] = &[
         about: "File with the private key of tls.certificate_file, in PEM format and without a password.",
     },
     Key {
+        name: "tls.names",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "DNS names and IP addresses under which clients also reach this node, such as that of a load balancer, \
+                separated by commas. The certificate from the cluster's CA covers them beside the hosts of the node's \
+                addresses. Needs feature level 7.",
+    },
+    Key {
         name: "tls.client_ca_file",
         kind: Kind::Text,
         default: Some(""),

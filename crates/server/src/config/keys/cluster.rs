@@ -134,7 +134,8 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Text,
         default: Some(""),
         about: "File with the output of `quorate access ca`; it may be created later. In a closed cluster, \
-                cluster.replace_lost_disk needs it and cluster.admin_key_file.",
+                cluster.replace_lost_disk needs it and cluster.admin_key_file. With all three, a new node also joins \
+                without an invitation.",
     },
     Key {
         name: "cluster.invitation_file",

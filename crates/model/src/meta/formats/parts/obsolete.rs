@@ -3,9 +3,9 @@
 //! The part's type decides. A map or a set whose keys are ids of topics, partitions or subscriptions needs no code. A
 //! part of any other new type doesn't compile until that type implements [`Part`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::ids::{PartitionId, SubscriptionId, TopicId};
+use crate::ids::{NodeId, PartitionId, SubscriptionId, TopicId};
 use crate::meta::cleanup::Erasure;
 use crate::meta::maps::{SharedMap, SubscriptionTable, TopicTable};
 use crate::meta::schedules::{PeriodsBySchedule, Schedules};
@@ -32,6 +32,7 @@ impl Part for bool {}
 impl Part for Erasure {}
 impl Part for Vec<u64> {}
 impl Part for Zones {}
+impl Part for BTreeMap<NodeId, Vec<String>> {}
 
 // A schedule also ends when its topic is only retired, and its periods end with it. So `prune_schedules` and
 // `prune_ended_periods` prune these parts.
