@@ -212,6 +212,8 @@ tags! {
     MetaScheduleTimes = 175 since 6;
     /// The end of an import that pauses the topic's schedules and push subscriptions, encoded like [`Tag::Meta`].
     MetaFinishPaused = 176 since 6;
+    /// A metadata command that grants or revokes the role `viewer`, encoded like [`Tag::Meta`].
+    MetaViewer = 180 since 7;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.
