@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use jsonwebtoken::jwk::{Jwk, KeyOperations, PublicKeyUse};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind};
 use quorate_model::{pem, text};
 use serde::Deserialize;
@@ -45,7 +47,8 @@ impl Key {
     }
 
     /// `None` unless the key is meant for signatures (RFC 7517, section 4).
-    fn of_jwk(jwk: Jwk) -> Option<Self> {
+    fn of_jwk(mut jwk: Jwk) -> Option<Self> {
+        normalize(&mut jwk.algorithm)?;
         let mut key = Self::new(jwk.common.key_id.clone(), DecodingKey::from_jwk(&jwk).ok()?)?;
         if let Some(declared) = jwk.common.key_algorithm {
             let declared = Algorithm::try_from(declared).ok()?;
@@ -67,6 +70,43 @@ impl Key {
             DecodingKeyKind::RsaModulusExponent { n, e } => [n, e],
         }
     }
+}
+
+/// Rewrites a key's numbers in the form that RFC 7518 demands. Identity providers deviate from it: they use padded or
+/// standard Base64, add a sign byte as Java's `BigInteger` does, or drop the leading zeros of a coordinate.
+fn normalize(key: &mut AlgorithmParameters) -> Option<()> {
+    match key {
+        AlgorithmParameters::RSA(rsa) => {
+            rsa.n = number(&rsa.n, 0)?;
+            rsa.e = number(&rsa.e, 0)?;
+        }
+        AlgorithmParameters::EllipticCurve(point) => {
+            let width = match point.curve {
+                EllipticCurve::P256 => 32,
+                EllipticCurve::P384 => 48,
+                _ => 0,
+            };
+            point.x = number(&point.x, width)?;
+            point.y = number(&point.y, width)?;
+        }
+        // An Ed25519 key is a string of bytes, whose leading zeros count.
+        AlgorithmParameters::OctetKeyPair(pair) => pair.x = URL_SAFE_NO_PAD.encode(decode(&pair.x)?),
+        _ => return None,
+    }
+    Some(())
+}
+
+/// Encodes a big-endian number again, with only the leading zeros that it needs to have `width` bytes.
+fn number(text: &str, width: usize) -> Option<String> {
+    let digits: Vec<u8> = decode(text)?.into_iter().skip_while(|byte| *byte == 0).collect();
+    let zeros = vec![0; width.saturating_sub(digits.len())];
+    Some(URL_SAFE_NO_PAD.encode([zeros, digits].concat()))
+}
+
+/// Decodes Base64 in either alphabet, with or without padding and line breaks.
+fn decode(text: &str) -> Option<Vec<u8>> {
+    let bare: String = text.split_ascii_whitespace().collect();
+    URL_SAFE_NO_PAD.decode(bare.trim_end_matches('=').replace('+', "-").replace('/', "_")).ok()
 }
 
 /// The content of a file or URL, and the keys in it.

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE, URL_SAFE_NO_PAD};
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{EncodingKey, Header, encode};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519, PKCS_RSA_SHA256};
@@ -178,6 +180,51 @@ fn set(keys: &[Value]) -> String {
 
 fn install(tokens: &Tokens, text: &str) {
     assert!(tokens.replace(text.into(), keys::parse(text.as_bytes()).unwrap()));
+}
+
+/// Asserts that a signer's tokens are accepted after `encode` has rewritten these members of its public key.
+#[track_caller]
+fn assert_accepted_with(signer: &Signer, members: &[&str], encode: impl Fn(&[u8]) -> String) {
+    let mut jwk = signer.jwk(&json!({}));
+    for member in members {
+        jwk[member] = encode(&URL_SAFE_NO_PAD.decode(jwk[member].as_str().unwrap()).unwrap()).into();
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let tokens =
+        tokens(directory.path(), &set(std::slice::from_ref(&jwk))).unwrap_or_else(|why| panic!("{jwk}: {why}"));
+    assert!(tokens.verify(&signer.sign("one", &claims())).is_ok(), "{jwk}");
+}
+
+#[test]
+fn keys_with_a_sign_byte_or_another_form_of_base64_are_accepted() {
+    let pem = KeyPair::generate_for(&PKCS_RSA_SHA256).unwrap().serialize_pem();
+    let rsa = Signer(EncodingKey::from_rsa_pem(pem.as_bytes()).unwrap(), Algorithm::RS256);
+    let pair = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).unwrap();
+    let p384 = Signer(EncodingKey::from_ec_der(pair.serialized_der()), Algorithm::ES384);
+    for (signer, members) in [(rsa, ["n", "e"]), (Signer::ec(), ["x", "y"]), (p384, ["x", "y"])] {
+        assert_accepted_with(&signer, &members, |bytes| URL_SAFE_NO_PAD.encode([&[0], bytes].concat()));
+        assert_accepted_with(&signer, &members, |bytes| URL_SAFE.encode(bytes));
+        assert_accepted_with(&signer, &members, |bytes| STANDARD.encode(bytes));
+        assert_accepted_with(&signer, &members, |bytes| STANDARD.encode([&[0, 0], bytes].concat()) + "\r\n");
+    }
+}
+
+#[test]
+fn a_coordinate_without_its_leading_zero_is_accepted() {
+    // One key in 256 has such a coordinate.
+    let x = |signer: &Signer| URL_SAFE_NO_PAD.decode(signer.jwk(&json!({}))["x"].as_str().unwrap()).unwrap();
+    let signer = std::iter::repeat_with(Signer::ec).find(|signer| x(signer)[0] == 0).unwrap();
+    assert_accepted_with(&signer, &["x"], |bytes| URL_SAFE_NO_PAD.encode(&bytes[1..]));
+}
+
+#[test]
+fn an_ed25519_key_in_padded_base64_keeps_its_leading_zero() {
+    let mut pairs = std::iter::repeat_with(|| KeyPair::generate_for(&PKCS_ED25519).unwrap());
+    let pair = pairs.find(|pair| pair.public_key_raw()[0] == 0).unwrap();
+    let jwk = json!({"kty": "OKP", "crv": "Ed25519", "x": STANDARD.encode(pair.public_key_raw())});
+    let signer = Signer(EncodingKey::from_ed_der(pair.serialized_der()), Algorithm::EdDSA);
+    let directory = tempfile::tempdir().unwrap();
+    assert!(tokens(directory.path(), &set(&[jwk])).unwrap().verify(&signer.sign("one", &claims())).is_ok());
 }
 
 #[test]
