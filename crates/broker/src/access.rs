@@ -9,6 +9,7 @@ pub(crate) mod links;
 pub(crate) mod needs;
 pub(crate) mod openness;
 pub(crate) mod pacing;
+pub(crate) mod plaintext;
 pub(crate) mod quotas;
 pub(crate) mod refusals;
 pub mod scram;

@@ -1,5 +1,6 @@
 //! [`BrokerNode`]: starts a broker with its background work and its listener for other nodes, and stops it.
 
+mod gateway;
 pub(crate) mod peer;
 mod quorum;
 mod setup;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_consensus::{Env, Listener, OpenGroupError, RaftGroups};
+use quorate_consensus::{Accepted, Env, Listener, OpenGroupError, RaftGroups};
 use quorate_model::{NodeId, Reason};
 use quorate_storage::{OpenError, Storage};
 use tokio::runtime::Handle;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
+use crate::access::caller::Caller;
 use crate::access::tokens::Tokens;
 use crate::control::membership::closing::AdminKeyError;
 use crate::control::membership::identity::IdentityError;
@@ -25,6 +27,7 @@ use crate::control::membership::readiness::Readiness;
 use crate::net::tls::Certificate;
 use crate::platform::background::Background;
 use crate::platform::deadline::Deadline;
+use crate::platform::error::ApiError;
 use crate::platform::failure::FailureSignal;
 use crate::platform::limits::REQUEST_TIME_MAX;
 use crate::platform::metrics::Metrics;
@@ -32,6 +35,8 @@ use crate::platform::settings::{Addresses, Settings};
 use crate::session::Session;
 use crate::session::broker::Broker;
 
+pub use self::gateway::secure_gateway;
+pub use crate::access::caller::PLAINTEXT_CLIENT;
 pub use crate::platform::failure::NodeFailure;
 
 pub use crate::access::tokens::JwtKeysError;
@@ -349,9 +354,22 @@ pub struct Probe {
 }
 
 impl Probe {
+    /// Lets a connection use TLS, with the certificate that the node shows to all clients.
+    ///
+    /// # Errors
+    /// If TLS can't be set up.
+    pub fn secure(&self, accepted: Accepted) -> std::io::Result<Accepted> {
+        let cluster = &self.broker.cluster;
+        cluster.node_tls.accept_client(accepted, cluster.certificate.clone())
+    }
+
     /// All metrics, in the text format of Prometheus.
-    pub async fn render(&self) -> String {
-        self.broker.render_metrics().await
+    ///
+    /// # Errors
+    /// If the request comes from another machine to a secured cluster, and lacks TLS, a credential or the permission.
+    pub async fn render(&self, request: &http::request::Parts) -> Result<String, ApiError> {
+        self.broker.access.check_scraper(&Caller::of_parts(&request.headers, &request.extensions)).await?;
+        Ok(self.broker.render_metrics().await)
     }
 
     /// Why the node isn't ready for requests; `None` if it is.

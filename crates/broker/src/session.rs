@@ -241,6 +241,10 @@ impl Session {
             return Ok(Meters::default());
         }
 
+        if is_first {
+            access.observe_plaintext(&map, &self.caller);
+        }
+
         // A permission that this session has already checked isn't checked again. A cluster in the mode `observed`
         // records each missing permission, and must do that only once for a request.
         let is_checked = |checked: &Vec<Need>| Needs::of(&map, ask).iter().all(|need| checked.contains(need));

@@ -48,8 +48,8 @@ pub struct Accepted {
     pub certificate: PeerCertificate,
 }
 
-/// A cell that receives the remote side's certificate after the handshake.
-pub type PeerCertificate = Arc<OnceLock<Vec<u8>>>;
+/// A cell that receives the remote side's certificate, or `None`, after the handshake. It stays empty without TLS.
+pub type PeerCertificate = Arc<OnceLock<Option<Vec<u8>>>>;
 
 /// The node named in a connection's certificate. Stored in the extensions of every request on that connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

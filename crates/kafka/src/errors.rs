@@ -46,7 +46,7 @@ pub(crate) fn code(error: &ApiError) -> ErrorCode {
         R::TooManyPartitions => ErrorCode::INVALID_PARTITIONS,
         R::ReplicationFactorTooHigh | R::TooFewNodes => ErrorCode::INVALID_REPLICATION_FACTOR,
         R::OffsetOutOfRange => ErrorCode::OFFSET_OUT_OF_RANGE,
-        R::PermissionDenied | R::Unauthenticated => ErrorCode::TOPIC_AUTHORIZATION_FAILED,
+        R::PermissionDenied | R::Unauthenticated | R::TlsRequired => ErrorCode::TOPIC_AUTHORIZATION_FAILED,
         R::InvalidArgument | R::InvalidPosition | R::Unsupported => ErrorCode::INVALID_REQUEST,
         R::GroupNotFound => ErrorCode::GROUP_ID_NOT_FOUND,
         R::GroupNotEmpty => ErrorCode::NON_EMPTY_GROUP,
@@ -79,7 +79,7 @@ fn coordinator_code(error: &ApiError, denied: ErrorCode) -> ErrorCode {
         R::CommitUnknown | R::DeadlineExceeded | R::DiskFull => ErrorCode::COORDINATOR_NOT_AVAILABLE,
         // On this code, clients retry after a pause, and keep their connection to the coordinator.
         R::Overloaded | R::RateLimited => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
-        R::PermissionDenied | R::Unauthenticated => denied,
+        R::PermissionDenied | R::Unauthenticated | R::TlsRequired => denied,
         _ => code,
     }
 }

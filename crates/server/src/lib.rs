@@ -32,7 +32,7 @@ pub use listeners::gateway::{Upstream, serve_gateway};
 pub use node::{Addresses, Node, NodeFailure, Runtimes, StartError};
 pub use processor::MissingInstructions;
 pub use quorate_broker::identity;
-pub use quorate_broker::node::JoinError;
+pub use quorate_broker::node::{JoinError, reload_certificates, secure_gateway};
 pub use quorate_broker::push::{PushRequest, PushResponse, Transport};
 pub use quorate_broker::settings::{BlobStore, StoredObject};
 pub use run::{CheckError, RunError, check, obstacles, run};

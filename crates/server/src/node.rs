@@ -11,7 +11,6 @@ use quorate_broker::settings::Settings;
 use quorate_consensus::{Env, Listener, RaftGroups};
 use quorate_model::NodeId;
 use quorate_storage::Storage;
-use tokio::net::TcpListener;
 
 use crate::config::Config;
 use crate::listeners;
@@ -164,12 +163,7 @@ impl Listeners {
             None => None,
         };
         let metrics = match &listen.metrics {
-            Some(address) => Some(
-                TcpListener::bind(address)
-                    .await
-                    .and_then(crate::env::accepting)
-                    .map_err(failed("listen.metrics", address))?,
-            ),
+            Some(address) => Some(env.listen(address).await.map_err(failed("listen.metrics", address))?),
             None => None,
         };
         Ok(Self { client, kafka, peer, metrics })

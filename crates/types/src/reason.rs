@@ -384,6 +384,9 @@ reasons! {
     PermissionDenied "PERMISSION_DENIED" PERMISSION_DENIED No Surface
         "The caller may not do this."
         "The error names the caller, the permission that it lacks and the command with which an administrator can grant it. `quorate access whoami` shows what you may do."
+    TlsRequired "TLS_REQUIRED" PERMISSION_DENIED No Surface
+        "The cluster is secured, and the request came in plaintext from another machine."
+        "Connect with TLS: set `QUORATE_CA_FILE` or `--ca-file` to the CA's certificate, use `https://`, or set Kafka's `security.protocol` to `SASL_SSL`. Replace a key that was sent in plaintext. If a proxy terminates TLS, add its network to `tls.trusted_proxies` on the node or gateway behind it."
     NoAdministrator "NO_ADMINISTRATOR" FAILED_PRECONDITION No Surface
         "The cluster would be closed and have nobody who could change its access again."
         "`quorate access key create admin --role admin --on '*' --file admin.key` makes an administrator; close the cluster with that key."

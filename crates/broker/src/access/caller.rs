@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::rand;
-use http::{Extensions, HeaderMap};
+use http::{Extensions, HeaderMap, HeaderName};
 use quorate_model::access::{AccessMode, Caller as Identity, KeyHash, Permission};
 use quorate_model::text::hex;
 use quorate_model::{AUDIT_TOPIC, ClusterMap, SubscriptionId, SubscriptionInfo, TopicState};
@@ -25,15 +25,32 @@ pub(crate) const KEY_PREFIX: &str = "qk_";
 /// Random bytes in an API key. This much entropy makes a slow password hash unnecessary.
 const KEY_BYTES: usize = 32;
 
+/// The header with which a gateway marks a request that it has received in plaintext from another machine. It can only
+/// make a node stricter, so it needs no proof of its origin.
+pub const PLAINTEXT_CLIENT: HeaderName = HeaderName::from_static("quorate-plaintext-client");
+
 /// The caller of a request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Caller {
     pub(crate) address: Option<IpAddr>,
     pub(crate) credential: Credential,
+    pub(crate) transport: ClientTransport,
     /// Whether the caller is the broker itself, which needs no permission. See [`Caller::system`].
     pub(crate) is_system: bool,
     /// Set if the caller's connection pauses while a rate quota is used up. Its requests are then not refused.
     pub(crate) throttle: Option<Arc<Throttle>>,
+}
+
+/// How a request has travelled from its client.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ClientTransport {
+    /// Over TLS, or within the process.
+    #[default]
+    Private,
+    /// In plaintext, from the caller's address.
+    Plaintext,
+    /// In plaintext from another machine to a gateway. The caller's address is then the gateway's.
+    PlaintextToGateway,
 }
 
 /// The credential that a request carries.
@@ -144,7 +161,12 @@ impl Caller {
     /// Identifies the caller of a request by its headers and its connection.
     pub(crate) fn of_parts(headers: &HeaderMap, extensions: &Extensions) -> Self {
         let token = extensions.get::<VerifiedToken>();
-        Self::on(extensions.get(), token.map_or_else(|| Credential::of(headers), Credential::of_token))
+        let mut caller =
+            Self::on(extensions.get(), token.map_or_else(|| Credential::of(headers), Credential::of_token));
+        if headers.contains_key(PLAINTEXT_CLIENT) {
+            caller.transport = ClientTransport::PlaintextToGateway;
+        }
+        caller
     }
 
     /// The caller with this credential, or else with the connection's certificate.
@@ -154,7 +176,9 @@ impl Caller {
             (Credential::None, Some(name)) => Credential::Certificate([Identity::Certificate(name.clone())]),
             (credential, _) => credential,
         };
-        Self { address, credential, is_system: false, throttle: None }
+        let is_private = connection.is_none_or(Connection::is_encrypted);
+        let transport = if is_private { ClientTransport::Private } else { ClientTransport::Plaintext };
+        Self { address, credential, transport, is_system: false, throttle: None }
     }
 
     /// The key that this caller's load is attributed to.

@@ -20,7 +20,8 @@ use crate::access::caller::Caller;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{ACCESS_REFRESH_PAUSE, PEER_CALL_TIMEOUT};
-use crate::platform::settings::LimitsConfig;
+use crate::platform::settings::Settings;
+use crate::platform::settings::push_policy::Network;
 use crate::routing::cluster::Cluster;
 
 /// Lists the permissions that an operation needs. It is called again when a newer cluster map arrives.
@@ -29,7 +30,9 @@ pub(crate) type Ask<'a> = &'a (dyn Fn(&mut Needs<'_>) + Sync);
 /// This node's state for access control: its recent refusals, the use of quotas and limits, and when it last refreshed
 /// its keys and grants.
 pub(crate) struct AccessControl {
-    cluster: Arc<Cluster>,
+    pub(super) cluster: Arc<Cluster>,
+    /// The setting `tls.trusted_proxies`.
+    pub(super) trusted_proxies: Vec<Network>,
     pub(crate) refusals: Refusals,
     pub(crate) activity: ActivityLog,
     pub(crate) quotas: Quotas,
@@ -50,9 +53,11 @@ struct Refreshes {
 }
 
 impl AccessControl {
-    pub(crate) fn new(cluster: Arc<Cluster>, limits: &LimitsConfig) -> Self {
+    pub(crate) fn new(cluster: Arc<Cluster>, settings: &Settings) -> Self {
+        let limits = &settings.limits;
         Self {
             cluster,
+            trusted_proxies: settings.tls.trusted_proxies.clone(),
             refusals: Refusals::default(),
             activity: ActivityLog::default(),
             quotas: Quotas::default(),
@@ -71,6 +76,7 @@ impl AccessControl {
         if map.access.mode == AccessMode::Open || caller.is_system {
             return Ok(());
         }
+        self.check_plaintext(&map, caller)?;
         let Err(mut refusal) = judge(&map, caller, &Needs::of(&map, ask)) else { return Ok(()) };
         let is_enforced = map.access.mode == AccessMode::Closed;
         if is_enforced && !is_newest && refusal.may_be_outdated() {

@@ -47,31 +47,36 @@ impl Refusals {
     /// Records a refusal for the operators' list, and counts it for the audit log if it is an [`Attempt`].
     pub(crate) fn note(&self, refusal: &Refusal, address: Option<IpAddr>, now_ms: u64) {
         let (caller, permission, name) = refusal.facts();
-        let address = address.map(|address| address.to_string()).unwrap_or_default();
-        let new = v1::Refusal { caller, permission, name, address: address.clone(), ..Default::default() };
-        let key = key_of(&new);
-        let mut noted = self.0.lock();
+        self.list_only(v1::Refusal { caller, permission, name, ..Default::default() }, address, now_ms);
 
+        let address = address.map(|address| address.to_string()).unwrap_or_default();
         let attempt = match refusal {
             Refusal::Unknown(Credential::None, _) => None,
             Refusal::Unknown(Credential::WrongPassword(Some(user)), _) => {
-                Some(Attempt { address: address.clone(), name: user.to_string(), ..Attempt::default() })
+                Some(Attempt { address, name: user.to_string(), ..Attempt::default() })
             }
-            Refusal::Unknown(..) => Some(Attempt { address: address.clone(), ..Attempt::default() }),
+            Refusal::Unknown(..) => Some(Attempt { address, ..Attempt::default() }),
             Refusal::Denied(_, need) => {
                 let is_of_access = matches!(need.permission, Permission::AccessGrant | Permission::AccessChange);
                 let (caller, permission, name) = refusal.facts();
-                is_of_access.then(|| Attempt { address: address.clone(), caller, permission, name })
+                is_of_access.then_some(Attempt { address, caller, permission, name })
             }
         };
         if let Some(attempt) = attempt {
-            let attempts = &mut noted.attempts;
+            let attempts = &mut self.0.lock().attempts;
             let has_room = attempts.len() < ATTEMPTS_MAX || attempts.contains_key(&attempt);
             *attempts.entry(if has_room { attempt } else { Attempt::default() }).or_default() += 1;
         }
+    }
+
+    /// Records a refusal for the operators' list, by its caller, permission and name.
+    pub(crate) fn list_only(&self, refusal: v1::Refusal, address: Option<IpAddr>, now_ms: u64) {
+        let address = address.map(|address| address.to_string()).unwrap_or_default();
+        let new = v1::Refusal { address: address.clone(), ..refusal };
+        let key = key_of(&new);
 
         // If the list is full, the refusal that hasn't recurred for the longest time makes room.
-        let known = &mut noted.refusals;
+        let known = &mut self.0.lock().refusals;
         if known.len() >= REFUSALS_REMEMBERED && !known.contains_key(&key) {
             let oldest = known.iter().min_by_key(|(_, refusal)| refusal.last_ms).map(|(key, _)| key.clone());
             oldest.map(|oldest| known.remove(&oldest));

@@ -34,6 +34,7 @@ use self::http1::HeadLimit;
 use self::slots::Slot;
 use super::tls::clients::CertificateHolder;
 use crate::platform::limits::{PREFACE_TIME, STREAM_STALL};
+use crate::platform::settings::push_policy::Network;
 
 pub use self::protocol::{Acceptor, Unguarded};
 
@@ -64,6 +65,18 @@ pub fn guarded(
         std::future::ready(accepted.map(|accepted| acceptor.admit(accepted)).transpose())
     };
     listener.incoming.filter_map(admitted)
+}
+
+/// Whether a client's address is one of this machine's loopback addresses.
+#[must_use]
+pub fn is_loopback(address: Option<IpAddr>) -> bool {
+    address.is_some_and(|address| address.to_canonical().is_loopback())
+}
+
+/// Whether a secured cluster accepts plaintext from this address: from loopback, and from proxies that terminate TLS.
+#[must_use]
+pub fn may_use_plaintext(address: Option<IpAddr>, trusted_proxies: &[Network]) -> bool {
+    is_loopback(address) || address.is_some_and(|address| trusted_proxies.iter().any(|proxy| proxy.contains(address)))
 }
 
 /// State shared between a connection and its requests. Every request carries it in its extensions.
@@ -175,7 +188,13 @@ impl Connection {
 
     /// The certificate (DER) that the other side presented, if any.
     pub(crate) fn certificate(&self) -> Option<&[u8]> {
-        self.certificate.get().map(Vec::as_slice)
+        self.certificate.get()?.as_deref()
+    }
+
+    /// Whether the connection uses TLS. That is known once its first request has arrived.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.certificate.get().is_some()
     }
 
     /// The caller that the client's certificate names, if it has a usable name.

@@ -32,7 +32,7 @@ use x509_parser::parse_x509_certificate;
 
 use super::tls::clients::ClientAuthorities;
 use super::tls::read_ahead::READ_AHEAD_BYTES;
-use super::tls::{Secured, acceptor, provider};
+use super::tls::{Certificate, Secured, acceptor, provider};
 use crate::platform::background::spawn_scoped;
 
 /// Length of the public key of a node: a point on the curve P-256, uncompressed.
@@ -159,11 +159,21 @@ impl NodeTls {
     /// certificate for clients is configured.
     pub(crate) fn secure_clients(self: &Arc<Self>, listener: Listener) -> Listener {
         let tls = Arc::clone(self);
-        let secure = move |accepted: io::Result<Accepted>| {
-            let acceptor = tls.configured().map(|configured| tls.clients.acceptor(configured.clients));
-            Ok(Secured::accept(accepted?, acceptor.transpose()?, None))
-        };
+        let secure = move |accepted: io::Result<Accepted>| tls.accept_client(accepted?, None);
         Listener { incoming: listener.incoming.map(secure).boxed(), ..listener }
+    }
+
+    /// Lets a client's connection use TLS, with the `operators` certificate if there is one, or else with the node's.
+    pub(crate) fn accept_client(
+        &self,
+        accepted: Accepted,
+        operators: Option<Arc<Certificate>>,
+    ) -> io::Result<Accepted> {
+        let acceptor = match operators {
+            Some(certificate) => Some(self.clients.acceptor(certificate)),
+            None => self.configured().map(|configured| self.clients.acceptor(configured.clients)),
+        };
+        Ok(Secured::accept(accepted, acceptor.transpose()?, None))
     }
 
     /// The connector for TLS connections to other nodes, or `None` if this node has no certificate.

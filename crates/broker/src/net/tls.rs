@@ -121,9 +121,8 @@ impl Secured {
                 State::Handshake(accept) => {
                     let accepted = ready!(Pin::new(accept).poll(cx));
                     let stream = accepted.inspect_err(|error| debug!(%error, "TLS handshake failed"))?;
-                    if let Some([certificate, ..]) = stream.get_ref().1.peer_certificates() {
-                        let _ = self.certificate.set(certificate.to_vec());
-                    }
+                    let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+                    let _ = self.certificate.set(presented.map(|certificate| certificate.to_vec()));
                     State::Tls(Box::new(stream))
                 }
                 State::Tls(_) | State::Plain(_) => break,
@@ -141,7 +140,7 @@ impl Secured {
 impl AsyncRead for Secured {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         // HTTP/2 always has a read pending, so this is where an idle connection is closed.
-        if self.certificate.get().is_none()
+        if self.certificate.get().is_none_or(Option::is_none)
             && let Some(end) = &mut self.end
             && end.as_mut().poll(cx).is_ready()
         {

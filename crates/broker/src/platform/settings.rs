@@ -157,6 +157,8 @@ pub struct TlsConfig {
     pub client_ca_file: Option<PathBuf>,
     /// Further DNS names and IP addresses for this node's certificate from the cluster's CA.
     pub names: Vec<String>,
+    /// The networks of proxies that terminate TLS. A secured cluster accepts their plaintext.
+    pub trusted_proxies: Vec<push_policy::Network>,
 }
 
 /// A certificate and its private key, in PEM format.

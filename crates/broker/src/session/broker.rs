@@ -69,7 +69,7 @@ impl Broker {
 
         Self {
             cluster: Arc::clone(cluster),
-            access: Arc::new(AccessControl::new(Arc::clone(cluster), &settings.limits)),
+            access: Arc::new(AccessControl::new(Arc::clone(cluster), settings)),
             transactions: Arc::new(Transactions::new(Arc::clone(cluster), Arc::clone(&dispatch))),
             dispatch,
             kafka: KafkaEngine {

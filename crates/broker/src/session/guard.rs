@@ -97,7 +97,7 @@ struct StreamGuard {
 }
 
 impl StreamGuard {
-    /// Fails if the caller has lost a permission. An observed cluster only records the refusal, once.
+    /// Fails if the caller has lost a permission, or now needs TLS. An observed cluster only records the refusal, once.
     fn check(&mut self) -> Result<(), ApiError> {
         if !std::mem::take(&mut self.is_due) && !self.maps.has_changed().unwrap_or(false) {
             return Ok(());
@@ -112,10 +112,15 @@ impl StreamGuard {
         if map.access.mode == AccessMode::Open || caller.is_system {
             return Ok(());
         }
+        let access = &self.session.broker.access;
+        access.check_plaintext(&map, caller)?;
+        if before == AccessMode::Open {
+            access.observe_plaintext(&map, caller);
+        }
         match judge(&map, caller, &needs) {
             Err(refusal) if map.access.mode == AccessMode::Closed => Err(refusal.into()),
             Err(refusal) if before != AccessMode::Observed => {
-                self.session.broker.access.note(&refusal, caller, false);
+                access.note(&refusal, caller, false);
                 Ok(())
             }
             _ => Ok(()),

@@ -108,17 +108,27 @@ impl Principal {
         Ok(self.caller.remaining().filter(|remaining| !remaining.is_zero()))
     }
 
-    /// Whether the cluster is closed, and doesn't know the caller or no longer knows it.
+    /// Checks that the connection may carry a credential, before the client sends one. Records a refusal.
+    ///
+    /// # Errors
+    /// `TLS_REQUIRED`.
+    pub async fn check_plaintext(&self) -> Result<(), ApiError> {
+        self.broker.access.await_first_refresh().await;
+        self.broker.access.check_plaintext(&self.broker.cluster.map.current(), &self.caller)
+    }
+
+    /// Whether the cluster is closed, and doesn't know the caller, no longer knows it, or refuses its plaintext.
     #[must_use]
     pub fn is_unknown(&self) -> bool {
         let map = self.broker.cluster.map.current();
-        map.access.mode == AccessMode::Closed && self.caller.identities(&map).is_empty()
+        (map.access.mode == AccessMode::Closed && self.caller.identities(&map).is_empty())
+            || self.broker.access.refuses_plaintext(&map, &self.caller)
     }
 
     /// Checks that the connection may still be served, and records a refusal.
     ///
     /// # Errors
-    /// If a closed cluster doesn't know the caller, or the client's certificate has expired.
+    /// If the caller [is unknown](Self::is_unknown), or the client's certificate has expired.
     pub async fn admit(&self) -> Result<(), ApiError> {
         if self.connection.has_expired_certificate() {
             return Err(ApiError::new(Reason::Unauthenticated, "the client's certificate has expired"));

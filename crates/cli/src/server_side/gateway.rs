@@ -4,21 +4,30 @@ use parking_lot::Mutex;
 use quorate_client::{ClientError, Reason};
 use quorate_commands::{Connect, Failure, Gateway, Output, notice, stop_requested_despite_hangup};
 use quorate_server::env::accepting;
-use quorate_server::{Config, Upstream, serve_gateway};
+use quorate_server::{Config, Upstream, reload_certificates, secure_gateway, serve_gateway, telemetry};
 use serde_json::json;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-pub(super) async fn run(command: &Gateway, connect: &Connect, output: Output) -> Result<(), Failure> {
-    if let Some(other) = command.set.iter().find(|it| !it.starts_with("http.") && !it.starts_with("limits.")) {
-        return Err(Failure::usage(format!("--set {other}: a gateway has only the sections http and limits")));
+/// The beginnings of the values that `--set` accepts.
+const SETTINGS: [&str; 5] = ["http.", "limits.", "tls.certificate_file=", "tls.key_file=", "tls.trusted_proxies="];
+
+fn configuration(settings: &[String]) -> Result<Config, Failure> {
+    if let Some(other) = settings.iter().find(|setting| !SETTINGS.iter().any(|known| setting.starts_with(known))) {
+        return Err(Failure::usage(format!(
+            "--set {other}: a gateway has only the sections http and limits, and tls.certificate_file, tls.key_file \
+             and tls.trusted_proxies"
+        )));
     }
     // `Config::load` requires these settings of a node, although the gateway never reads them.
     let unused = ["node.id=1", "node.data_dir=unused", "cluster.voters=1=127.0.0.1:50052"].map(String::from);
-    let config = Config::load(None, [], &[&unused, &command.set[..]].concat())
-        .map_err(|error| Failure::usage(error.to_string()))?;
+    Config::load(None, [], &[&unused, settings].concat()).map_err(|error| Failure::usage(error.to_string()))
+}
+
+pub(super) async fn run(command: &Gateway, connect: &Connect, output: Output) -> Result<(), Failure> {
+    let config = configuration(&command.set)?;
 
     // Each request takes the current proxy, which SIGHUP replaces.
     let current = Arc::new(Mutex::new(connect.proxy()?));
@@ -35,16 +44,23 @@ pub(super) async fn run(command: &Gateway, connect: &Connect, output: Output) ->
     });
 
     let socket = TcpListener::bind(&command.listen).await.and_then(accepting);
-    let socket = socket.map_err(|error| Failure::new(format!("--listen {}: {error}", command.listen)))?;
+    let mut socket = socket.map_err(|error| Failure::new(format!("--listen {}: {error}", command.listen)))?;
     let stopped = stop_requested_despite_hangup()?;
     let draining = CancellationToken::new();
     let mut hangup = signal(SignalKind::hangup())?;
+    if let Some(files) = config.tls.files.clone() {
+        // The log reports a renewed certificate, and files that can't be used.
+        telemetry::install(&config.log).map_err(|error| Failure::new(error.to_string()))?;
+        socket = secure_gateway(socket, files, draining.clone()).map_err(|error| Failure::new(error.to_string()))?;
+    }
     let address = &socket.local_address;
-    output.result(&json!({ "address": address }), || format!("listening at http://{address}/"))?;
+    let scheme = if config.tls.files.is_some() { "https" } else { "http" };
+    output.result(&json!({ "address": address }), || format!("listening at {scheme}://{address}/"))?;
 
     let stopping = async {
         let reloading = async {
             while hangup.recv().await.is_some() {
+                reload_certificates();
                 // The new proxy reads the certificates again. Requests in flight keep the old proxy's connections.
                 match connect.proxy().map(|proxy| *current.lock() = proxy) {
                     Ok(()) => notice!("SIGHUP: reloaded the certificates for the nodes"),

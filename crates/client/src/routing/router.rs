@@ -382,11 +382,12 @@ impl Router {
         self.left.notify_waiters();
     }
 
-    /// Waits until a node rejects the watch of its cluster map as `UNAUTHENTICATED`.
+    /// Waits until a node rejects the watch of its cluster map as `UNAUTHENTICATED` or `TLS_REQUIRED`.
     pub(crate) async fn refused(&self) -> ClientError {
+        let is_refusal = |why: &ClientError| why.is(Reason::Unauthenticated) || why.is(Reason::TlsRequired);
         loop {
             let left = self.left.notified();
-            if let Some(why) = self.seeds().last_error.clone().filter(|why| why.is(Reason::Unauthenticated)) {
+            if let Some(why) = self.seeds().last_error.clone().filter(is_refusal) {
                 return why;
             }
             left.await;

@@ -132,7 +132,7 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
             Api::SaslHandshake => {
                 let request: SaslHandshakeRequest = decode_request(version, body)?;
                 let response;
-                (response, outcome) = self.sasl.handshake(version, &request.mechanism);
+                (response, outcome) = self.sasl.handshake(&self.principal, version, &request.mechanism).await;
                 Answer::of::<SaslHandshakeRequest>(version, response)
             }
             Api::SaslAuthenticate => {

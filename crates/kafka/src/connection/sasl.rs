@@ -17,6 +17,10 @@ const MECHANISMS: [(&str, Mechanism); 4] = [
     ("SCRAM-SHA-512", Mechanism::Scram(scram::Hash::Sha512)),
 ];
 
+/// Stands in for the list of mechanisms on a connection that needs TLS. The response to a handshake has no field for a
+/// message, but clients print this list.
+const NONE_WITHOUT_TLS: &str = "none without TLS (TLS_REQUIRED: set security.protocol to SASL_SSL)";
+
 #[derive(Clone, Copy, Debug)]
 enum Mechanism {
     Plain,
@@ -37,7 +41,21 @@ pub(super) struct Sasl {
 
 impl Sasl {
     /// Chooses a mechanism. The connection must close after the response if there is an error.
-    pub(super) fn handshake(&mut self, version: i16, name: &str) -> (SaslHandshakeResponse, Result<(), ApiError>) {
+    pub(super) async fn handshake(
+        &mut self,
+        principal: &Principal,
+        version: i16,
+        name: &str,
+    ) -> (SaslHandshakeResponse, Result<(), ApiError>) {
+        // A client that is refused here never sends its key, and doesn't retry.
+        if let Err(error) = principal.check_plaintext().await {
+            let mechanisms = vec![NONE_WITHOUT_TLS.to_owned()];
+            return (
+                SaslHandshakeResponse { error_code: ErrorCode::UNSUPPORTED_SASL_MECHANISM, mechanisms },
+                Err(error),
+            );
+        }
+
         self.mechanism = MECHANISMS.iter().find(|(known, _)| *known == name).map(|(_, mechanism)| *mechanism);
         self.expects_raw = version == 0;
         self.exchange = None;
@@ -68,7 +86,9 @@ impl Sasl {
                 let ms = |time: Duration| i32::try_from(time.as_millis()).unwrap_or(i32::MAX).max(1);
                 response.session_lifetime_ms = lifetime.map_or(0, ms).into();
             }
-            Err(error) if error.reason() != Reason::Unauthenticated => return (None, outcome.map(drop)),
+            Err(error) if !matches!(error.reason(), Reason::Unauthenticated | Reason::TlsRequired) => {
+                return (None, outcome.map(drop));
+            }
             Err(error) => (response.error_code, response.error_message) = (code, Some(errors::message(error))),
         }
         (Some(response), outcome.map(drop))

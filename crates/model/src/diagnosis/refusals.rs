@@ -43,6 +43,6 @@ fn finding(RefusalFacts { caller, address, permission, name, count }: &RefusalFa
     Subject::Cluster.found(
         Rule::CallerRefused,
         format!("{count} requests of {} at {address} were refused{lack}", caller.escape_debug()),
-        "give that client valid credentials or the missing role, or stop it; `quorate access report` lists all refusals",
+        "give that client the credentials, role or TLS that it lacks, or stop it; `quorate access report` lists all",
     )
 }

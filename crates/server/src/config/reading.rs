@@ -116,7 +116,8 @@ impl Reading {
             }
         };
         let client_ca_file = self.text("tls.client_ca_file").filter(|text| !text.is_empty()).map(PathBuf::from);
-        TlsConfig { files, names: self.tls_names(), client_ca_file }
+        let trusted_proxies = self.parsed_list("tls.trusted_proxies", "networks such as 10.0.0.0/8");
+        TlsConfig { files, names: self.tls_names(), client_ca_file, trusted_proxies }
     }
 
     fn tls_names(&mut self) -> Vec<String> {

@@ -6,9 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use quorate_broker::ApiError;
+use quorate_broker::connections::{Connection, may_use_plaintext};
 use quorate_broker::metrics::Metrics;
+use quorate_broker::node::PLAINTEXT_CLIENT;
+use quorate_broker::push_policy::Network;
 use quorate_consensus::Listener;
 use quorate_gateway::Gateway;
 use quorate_model::Reason;
@@ -24,8 +27,8 @@ use crate::config::Config;
 pub type Upstream =
     Arc<dyn Fn(Request<Body>, bool) -> BoxFuture<'static, Result<Response<Body>, (Reason, String)>> + Send + Sync>;
 
-/// Serves clients until `draining`, and then for up to `limits.drain_ms`. Uses only the sections `http` and
-/// `limits` of the configuration.
+/// Serves clients until `draining`, and then for up to `limits.drain_ms`. Uses only `tls.trusted_proxies` and the
+/// sections `http` and `limits` of the configuration.
 ///
 /// # Errors
 /// If the listener fails.
@@ -36,7 +39,9 @@ pub async fn serve_gateway(
     draining: CancellationToken,
 ) -> io::Result<()> {
     let metrics = Arc::new(Metrics::new().map_err(io::Error::other)?);
-    let service = tower::service_fn(move |request: Request<Body>| {
+    let trusted_proxies: Arc<[Network]> = config.tls.trusted_proxies.as_slice().into();
+    let service = tower::service_fn(move |mut request: Request<Body>| {
+        mark_plaintext(&mut request, &trusted_proxies);
         let is_stream = !decoding::is_call(request.uri().path());
         let forwarded = upstream(request, is_stream);
         let failed = |(reason, text): (Reason, String)| ApiError::new(reason, text).into_status().into_http();
@@ -54,5 +59,14 @@ pub async fn serve_gateway(
     tokio::select! {
         served = serving => served.map_err(io::Error::other),
         () = drained => Ok(()),
+    }
+}
+
+/// Marks a request that has crossed the network in plaintext. A node sees only the gateway's connection, which may be
+/// encrypted or local, and only a node knows whether the cluster is secured.
+fn mark_plaintext(request: &mut Request<Body>, trusted_proxies: &[Network]) {
+    let is_private = |client: &Connection| client.is_encrypted() || may_use_plaintext(client.from(), trusted_proxies);
+    if !request.extensions().get().is_some_and(is_private) {
+        request.headers_mut().insert(PLAINTEXT_CLIENT, HeaderValue::from_static("1"));
     }
 }

@@ -1,4 +1,4 @@
-//! Serves metrics and probes over plain HTTP at `listen.metrics`, for Prometheus and process supervisors.
+//! Serves metrics and probes over HTTP or HTTPS at `listen.metrics`, for Prometheus and process supervisors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,15 +9,20 @@ use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use futures::StreamExt;
+use quorate_broker::ApiError;
 use quorate_broker::connections::{Connection, ConnectionLimits, RequestKind, guarded};
 use quorate_broker::limits::{HEADER_LIST_BYTES, READY_POLL, READY_WAIT_MAX};
 use quorate_broker::node::{ListenerContext, Probe};
-use quorate_consensus::Listener;
+use quorate_consensus::{Accepted, Listener};
+use quorate_model::Reason;
 use quorate_model::period::{duration_text, parse_duration};
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
+
+use super::requests::verify_token;
 
 /// The limits on connections. Prometheus and probes need few, and their sockets count among the open files that the
 /// node reserves for itself.
@@ -71,6 +76,13 @@ pub(crate) async fn serve(listener: Listener, node: Arc<ProbedNode>) -> Result<(
             context.metrics.refused("listen.metrics");
         }
     };
+    let securing = Arc::clone(&node);
+    let secure = move |accepted: std::io::Result<Accepted>| match securing.probe() {
+        Some(probe) => probe.secure(accepted?),
+        // A node that is starting has no metrics yet, and its probes need no TLS.
+        None => accepted,
+    };
+    let listener = Listener { incoming: listener.incoming.map(secure).boxed(), ..listener };
     let incoming = guarded(listener, CONNECTIONS, CancellationToken::new(), refused);
     let stopping = async { node.started.wait().await.1.stopping.cancelled().await };
     let server = Server::builder()
@@ -87,10 +99,24 @@ async fn count_request(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
-async fn metrics(State(node): State<Arc<ProbedNode>>) -> Response {
-    match node.probe() {
-        Some(probe) => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], probe.render().await).into_response(),
-        None => answer(Some(STARTING.to_owned())).into_response(),
+async fn metrics(State(node): State<Arc<ProbedNode>>, mut request: Request) -> Response {
+    let Some((probe, context)) = node.started.get() else { return answer(Some(STARTING.to_owned())).into_response() };
+    verify_token(context.tokens.as_ref(), &mut request);
+    let (request, _) = request.into_parts();
+    match probe.render(&request).await {
+        Ok(metrics) => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], metrics).into_response(),
+        Err(error) => refusal(&error),
+    }
+}
+
+fn refusal(error: &ApiError) -> Response {
+    let text = format!("{}: {}\n", error.reason(), error.message());
+    match error.reason() {
+        Reason::Unauthenticated => {
+            (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, r#"Bearer realm="quorate""#)], text).into_response()
+        }
+        Reason::TlsRequired | Reason::PermissionDenied => (StatusCode::FORBIDDEN, text).into_response(),
+        _ => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
     }
 }
 

@@ -80,7 +80,7 @@ impl RequestBounds {
         request: &mut Request<Body>,
         mut held: RequestPermits,
     ) -> Result<(RequestPermits, CallerLimit), ApiError> {
-        self.identify(request);
+        verify_token(self.tokens.as_ref(), request);
         let caller_limit = self.broker.as_ref().map(|broker| caller_limit_of(broker, request)).unwrap_or_default();
         let mut claim = |name, permit: &Option<OwnedSemaphorePermit>| match permit {
             Some(permit) => {
@@ -101,13 +101,6 @@ impl RequestBounds {
     /// The node's counter of the bytes that count against `limits.receive_bytes`.
     pub(super) fn receiving(&self) -> Arc<AtomicUsize> {
         Arc::clone(&self.receiving.bytes)
-    }
-
-    /// Verifies the token of a request, if it has one.
-    fn identify(&self, request: &mut Request<Body>) {
-        let Some(token) = request.headers().get(AUTHORIZATION).and_then(bearer_token) else { return };
-        let shown: VerifiedToken = tokens::verify(self.tokens.as_ref(), token);
-        request.extensions_mut().insert(shown);
     }
 
     /// Records an HTTP request's method and URI for the access log, and wraps the body of any request so that its rest
@@ -162,6 +155,13 @@ fn kind_of<B>(request: &Request<B>, is_grpc: bool) -> RequestKind {
         true if SUBSCRIBERS.contains(&path) || quorate_gateway::is_blob(path) => RequestKind::Subscriber,
         true => RequestKind::Stream,
     }
+}
+
+/// Verifies the token of a request, if it has one, and adds the result to the request's extensions.
+pub(super) fn verify_token<B>(verifier: Option<&Arc<Tokens>>, request: &mut Request<B>) {
+    let Some(token) = request.headers().get(AUTHORIZATION).and_then(bearer_token) else { return };
+    let shown: VerifiedToken = tokens::verify(verifier, token);
+    request.extensions_mut().insert(shown);
 }
 
 /// The token in an `authorization`, if it isn't an API key.

@@ -1,9 +1,7 @@
 //! Which web pages may send HTTP requests to this node.
 
-use std::net::IpAddr;
-
 use http::Extensions;
-use quorate_broker::connections::Connection;
+use quorate_broker::connections::{Connection, is_loopback};
 use quorate_gateway::Guard;
 
 use crate::config::Config;
@@ -17,5 +15,5 @@ pub(crate) fn guard(config: &Config) -> Guard {
 }
 
 fn is_local(request: &Extensions) -> bool {
-    request.get::<Connection>().and_then(Connection::from).is_some_and(|ip| IpAddr::to_canonical(&ip).is_loopback())
+    is_loopback(request.get::<Connection>().and_then(Connection::from))
 }

@@ -67,18 +67,18 @@ impl Certificate {
     /// Reads the files; `None` if TLS isn't configured.
     pub(crate) fn load(config: &Settings) -> Result<Option<Self>, CertificateError> {
         let Some(files) = config.tls.files.clone() else { return Ok(None) };
-        let shown = RwLock::new(Arc::new(read(&files)?));
         let address = config.node.client_address.as_ref().unwrap_or(&config.listen.client);
         let kafka_address = config.node.kafka_address.as_ref().or(config.listen.kafka.as_ref());
         let host = |address: &String| {
             address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host).trim_matches(['[', ']']).to_owned()
         };
-        Ok(Some(Self {
-            files,
-            hosts: [address].into_iter().chain(kafka_address).map(host).collect(),
-            shown,
-            failures: RwLock::default(),
-        }))
+        Self::from_files(files, [address].into_iter().chain(kafka_address).map(host).collect()).map(Some)
+    }
+
+    /// Reads the files of a certificate that should cover `hosts`.
+    pub(crate) fn from_files(files: TlsFiles, hosts: Vec<String>) -> Result<Self, CertificateError> {
+        let shown = RwLock::new(Arc::new(read(&files)?));
+        Ok(Self { files, hosts, shown, failures: RwLock::default() })
     }
 
     /// Reloads the certificate whenever its files change, and warns if clients would refuse it.

@@ -71,7 +71,7 @@ impl PushPolicy {
     #[must_use]
     pub fn allows_address(&self, host: &str, address: IpAddr) -> bool {
         let address = address.to_canonical();
-        self.networks.iter().any(|network| network.0.contains(&address))
+        self.networks.iter().any(|network| network.contains(address))
             || if host == "localhost" { address.is_loopback() } else { is_public(address) }
     }
 }
@@ -114,6 +114,13 @@ impl FromStr for UrlPrefix {
             return Err(());
         }
         Ok(Self { url, is_parent: parent.is_some(), is_any_port: any_port })
+    }
+}
+
+impl Network {
+    /// Whether the network has this address. An IPv4 address that is mapped to IPv6 counts as IPv4.
+    pub(crate) fn contains(self, address: IpAddr) -> bool {
+        self.0.contains(&address.to_canonical())
     }
 }
 

@@ -16,7 +16,8 @@ const SHOWN_MAX: u32 = 5;
 const SHOWN_PERIOD: Duration = Duration::from_secs(60);
 
 /// Reasons that end the command, so that it doesn't consume input which it can't publish.
-const FATAL: [Reason; 3] = [Reason::TopicNotFound, Reason::PermissionDenied, Reason::Unauthenticated];
+const FATAL: [Reason; 4] =
+    [Reason::TopicNotFound, Reason::PermissionDenied, Reason::Unauthenticated, Reason::TlsRequired];
 
 /// Maximum number of messages whose outcome isn't counted yet. The publisher also limits their bytes.
 const RECEIPTS_MAX: usize = 100_000;

@@ -8,9 +8,8 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Text,
         default: Some(""),
         about: "File with the certificate that this node shows to clients, in PEM format, followed by those of \
-                intermediate authorities. With it, listen.client takes TLS connections beside plain ones. A new \
-                certificate is in use within seconds after the file was replaced. Empty: no TLS in an open cluster; \
-                other clusters use a certificate of their own authority.",
+                intermediate authorities. A new certificate is in use within seconds after the file was replaced. \
+                Empty: no TLS in an open cluster; other clusters use a certificate of their own authority.",
     },
     Key {
         name: "tls.key_file",
@@ -33,6 +32,13 @@ pub(super) const KEYS: &[Key] = &[
         about: "File with the certificate authorities of clients, in PEM format. Callers can then prove themselves with a \
                 certificate instead of an API key. A replaced file is in use within seconds. Empty: client \
                 certificates are not accepted.",
+    },
+    Key {
+        name: "tls.trusted_proxies",
+        kind: Kind::Text,
+        default: Some(""),
+        about: "Networks of proxies that terminate TLS for clients, such as 10.0.8.0/24, separated by commas. A secured \
+                cluster accepts plaintext only from these and from loopback.",
     },
     Key {
         name: "jwt.keys_file",

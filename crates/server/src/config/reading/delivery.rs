@@ -19,7 +19,7 @@ impl Reading {
         Retention { age_ms: limit("retention.age_ms"), bytes: limit("retention.partition_bytes"), messages: None }
     }
 
-    fn parsed_list<T: FromStr>(&mut self, name: &'static str, expected: &str) -> Vec<T> {
+    pub(super) fn parsed_list<T: FromStr>(&mut self, name: &'static str, expected: &str) -> Vec<T> {
         let items = self.list(name);
         if let Some(wrong) = items.iter().find(|item| item.parse::<T>().is_err()) {
             self.invalid(name, format!("{expected}, separated by commas; {wrong:?} isn't one"));

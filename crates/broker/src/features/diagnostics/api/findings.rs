@@ -19,6 +19,7 @@ use quorate_proto::v1;
 
 use super::summaries::Reports;
 use super::topic_facts::add_replica_facts;
+use crate::access::plaintext::is_announcement;
 use crate::log::convert;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -180,7 +181,7 @@ impl Session {
             return Vec::new();
         }
         let since_ms = self.now_ms().saturating_sub(REFUSED_WITHIN_MS);
-        let all = self.refusals().await.refusals.into_iter();
+        let all = self.refusals().await.refusals.into_iter().filter(|refusal| !is_announcement(map, refusal));
         let repeated = all.filter(|it| it.count >= REFUSED_TIMES_MIN && it.last_ms >= since_ms);
         let facts = |v1::Refusal { caller, address, permission, name, count, .. }| diagnosis::RefusalFacts {
             caller,
