@@ -21,6 +21,7 @@ mod payloads;
 mod remedies;
 mod schedules;
 mod schemas;
+mod sign_in;
 mod stores;
 mod subscriptions;
 mod topics;
@@ -101,7 +102,7 @@ fn a_closed_cluster_shows_each_caller_what_it_may_see() {
     cluster.line("topic create bank.transfers").ok();
     cluster.line("subscription create shop.workers --topic shop.orders").ok();
     cluster.line("pub shop.orders one two").ok();
-    let admin = cluster.node(1).config.ancestors().map(|it| it.join("admin.key")).find(|it| it.exists()).unwrap();
+    let admin = cluster.admin_key_file();
 
     // A bookmark leads to its page after signing in.
     let browser = Browser::open(&cluster.node(1).client, "access/keys");

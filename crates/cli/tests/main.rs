@@ -56,6 +56,7 @@ mod old_data;
 mod open_files;
 mod operations;
 mod operators;
+mod plaintext;
 mod publish;
 mod publisher_id;
 mod queue_copies;

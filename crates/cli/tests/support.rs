@@ -1,10 +1,12 @@
 //! Test fixtures: real clusters, started and stopped through `quorate dev`.
 
 mod kafka;
+mod own_network;
 mod ports;
 mod waiting;
 
 pub(crate) use kafka::Kafka;
+pub(crate) use own_network::{HOST, in_own_network};
 pub(crate) use ports::first_port;
 pub(crate) use waiting::{at_least, eventually, reaches};
 

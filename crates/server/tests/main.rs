@@ -34,6 +34,7 @@ mod nodes;
 mod non_voter;
 mod observability;
 mod operators;
+mod plaintext;
 mod pulls;
 mod push;
 mod push_secrets;

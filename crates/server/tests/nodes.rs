@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 #![allow(missing_docs, unreachable_pub)]
 
+pub mod remote;
 pub mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,8 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt, TryFutureExt};
 use parking_lot::Mutex;
 use quorate_consensus::{BoxIo, DiskSpace, Env, Listener};
 use quorate_proto::v1;
@@ -76,14 +76,15 @@ impl TestEnv {
 
 impl Env for TestEnv {
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Listener>> {
-        match self.bound.lock().remove(address) {
+        let listening = match self.bound.lock().remove(address) {
             None => SystemEnv::default().listen(address),
             Some(socket) => async move {
                 socket.set_nonblocking(true)?;
                 quorate_server::env::accepting(tokio::net::TcpListener::from_std(socket)?)
             }
             .boxed(),
-        }
+        };
+        listening.map_ok(remote::disguised).boxed()
     }
 
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<BoxIo>> {

@@ -4,7 +4,7 @@
 use crate::history::{Action, History};
 
 /// Reasons in the errors of such refusals.
-const REFUSALS: [&str; 2] = ["UNAUTHENTICATED", "PERMISSION_DENIED"];
+const REFUSALS: [&str; 3] = ["UNAUTHENTICATED", "PERMISSION_DENIED", "TLS_REQUIRED"];
 
 pub(super) fn check(history: &History) -> Vec<String> {
     let refused = history.events.iter().filter_map(|event| match &event.action {

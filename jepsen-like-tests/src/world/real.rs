@@ -426,7 +426,11 @@ fn make_nodes(scale: &Scale, host: &Host, network: Option<&Network>, directory: 
     let mut ports =
         if network.is_some() { Vec::new() } else { free_ports(usize::try_from(3 * scale.nodes).unwrap_or(0))? };
     let addresses = |id: u64| match network {
-        Some(_) => [50051, 50052, 9090].map(|port| format!("{}:{port}", network::address(id))),
+        // Metrics are read within the node's namespace, over loopback, where a secured cluster asks for no key.
+        Some(_) => {
+            let host = network::address(id);
+            [format!("{host}:50051"), format!("{host}:50052"), "127.0.0.1:9090".to_owned()]
+        }
         None => [0; 3].map(|_| format!("127.0.0.1:{}", ports.pop().unwrap_or_default())),
     };
     let mut nodes: Vec<Node> = ids

@@ -36,7 +36,12 @@ impl Browser {
             "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-background-networking"],
             "mobileEmulation": { "deviceMetrics": { "width": 400, "height": 800, "pixelRatio": 1.0 } },
         });
-        let wanted = json!({ "goog:chromeOptions": options, "goog:loggingPrefs": { "browser": "SEVERE" } });
+        let wanted = json!({
+            "goog:chromeOptions": options,
+            "goog:loggingPrefs": { "browser": "SEVERE" },
+            // The browser doesn't know the CA of a test's cluster.
+            "acceptInsecureCerts": true,
+        });
         let created = browser.command("", &json!({ "capabilities": { "alwaysMatch": wanted } }));
         browser.session = format!("{}/{}", browser.session, created["sessionId"].as_str().unwrap());
         browser.command("/url", &json!({ "url": format!("{}/#/{page}", browser.origin) }));

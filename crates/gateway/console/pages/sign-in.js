@@ -1,6 +1,6 @@
 // Signing in with an API key or a token.
 
-import { credential, request, switchCredential } from "../api/client.js";
+import { credential, hasReason, request, switchCredential } from "../api/client.js";
 import { html, useLayoutEffect, useRef, useState } from "../preact.js";
 import { address, href } from "../router.js";
 import { cluster } from "../state/cluster.js";
@@ -8,7 +8,7 @@ import { ErrorBox } from "../ui/parts.js";
 
 export function SignInPage() {
   const input = useRef(/** @type {HTMLInputElement | null} */ (null));
-  const [error, setError] = useState(credential() ? cluster.error : undefined);
+  const [error, setError] = useState(credential() || hasReason(cluster.error, "TLS_REQUIRED") ? cluster.error : undefined);
   useLayoutEffect(() => input.current?.focus(), []);
   const onSubmit = async (/** @type {Event} */ event) => {
     event.preventDefault();

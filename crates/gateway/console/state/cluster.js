@@ -62,7 +62,8 @@ export function refresh() {
       await load();
       Object.assign(cluster, { error: undefined, needsSignIn: false, isLoaded: true, updatedAt: Date.now() });
     } catch (error) {
-      Object.assign(cluster, { error, needsSignIn: hasReason(error, "UNAUTHENTICATED") });
+      const needsSignIn = hasReason(error, "UNAUTHENTICATED") || hasReason(error, "TLS_REQUIRED");
+      Object.assign(cluster, { error, needsSignIn });
     }
     onChange();
     // Each attempt with a revoked key would be recorded in the audit log.

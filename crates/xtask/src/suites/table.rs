@@ -255,16 +255,17 @@ pub(crate) const EXTENDED: &[Suite] = &[
     Suite {
         name: "console",
         about: "the console, in Chromium",
-        parts: &[some(CLI, &["console::"]).needs(&[BROWSER, CURL])],
+        parts: &[some(CLI, &["console::"]).needs(&[BROWSER, CURL, IP])],
     },
     Suite {
         name: "outside",
-        about: "Prometheus, OpenSSL, jq, a terminal, and the manual's programs in other languages",
+        about: "Prometheus, OpenSSL, jq, a terminal, a network namespace, and the manual's programs in other languages",
         parts: &[
             some(CLI, &["monitoring::"]).needs(&[PROMETHEUS, CURL]),
             some(CLI, &["grpc::"]).needs(&[GRPC]),
             some(CLI, &["sagas::a_python_worker"]).needs(&[PYTHON]),
             some(CLI, &["operations::a_failed_token_refresh"]).needs(&[JQ]),
+            some(CLI, &["plaintext::"]).needs(&[IP, CURL]),
             some(CLI, &["terminal::"]).needs(&[SCRIPT]),
             some(CLI, &["access::tokens_are_checked"]).needs(&[OPENSSL, CURL]),
         ],

@@ -18,8 +18,8 @@ use crate::world::Access;
 /// The topic of the older version's client.
 const TOPIC: &str = "older";
 
-/// How a closed cluster refuses a client without an API key.
-const NO_KEY: &str = "the request has no API key";
+/// How a closed cluster refuses a client without an API key and TLS: on loopback, and in another network namespace.
+const REFUSALS: [&str; 2] = ["the request has no API key", "requires TLS"];
 
 /// How long nodes may take to get certificates, and clients to be replaced by ones with a key.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -173,8 +173,8 @@ fn expect_refused(older: &[String]) -> Result<(), Failed> {
     let commands: [&[&str]; 2] = [&["pub", TOPIC, "closed"], &["read", TOPIC, "--exit"]];
     for command in commands {
         match run_older(older, command) {
-            Err(why) if why.contains(NO_KEY) => {}
-            outcome => return Err(format!("the older version wasn't told that it has no API key: {outcome:?}").into()),
+            Err(why) if REFUSALS.iter().any(|refusal| why.contains(refusal)) => {}
+            outcome => return Err(format!("the older version wasn't told what it lacks: {outcome:?}").into()),
         }
     }
     Ok(())
