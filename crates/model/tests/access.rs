@@ -152,6 +152,18 @@ fn an_owner_can_grant_only_permissions_that_it_has() {
 }
 
 #[test]
+fn an_owner_can_grant_viewer_on_its_names_but_not_on_the_cluster() {
+    let mut cluster = Cluster::closed();
+    cluster.grant("key:pay.lead", "key:pay.screen", Role::Viewer, "pay.*").unwrap();
+    assert!(cluster.access().allows(&caller("key:pay.screen"), Permission::ClusterGet, "").is_none());
+
+    // On `*`, the role includes `cluster.get`, which no owner has.
+    cluster.grant("key:admin", "key:pay.lead", Role::Owner, "*").unwrap();
+    let outcome = cluster.grant("key:pay.lead", "key:pay.screen", Role::Viewer, "*");
+    assert!(matches!(outcome, Err(AccessRejected::NotAllowed { .. })), "{outcome:?}");
+}
+
+#[test]
 fn an_administrator_whose_key_is_revoked_cannot_change_access() {
     let mut cluster = Cluster::closed();
     cluster.key("key:admin", "other", 3).unwrap();

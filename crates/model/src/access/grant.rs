@@ -137,10 +137,13 @@ impl Pattern {
 impl Grant {
     /// Whether this grant allows everything that `other` allows.
     pub fn covers(&self, other: &Grant) -> bool {
+        // A viewer of some names sees nothing of the cluster, so the owner of those names can grant the role.
+        let is_team_viewer = other.role == Role::Viewer && other.pattern != Pattern::everything();
+        let is_given = |permission: &&Permission| {
+            other.role.permits(**permission) && !(is_team_viewer && permission.is_about_cluster())
+        };
         self.pattern.covers(&other.pattern)
-            && Permission::ALL
-                .iter()
-                .all(|permission| self.role.permits(*permission) || !other.role.permits(*permission))
+            && Permission::ALL.iter().filter(is_given).all(|permission| self.role.permits(*permission))
     }
 }
 

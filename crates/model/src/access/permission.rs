@@ -82,6 +82,7 @@ words! {
     Operator "operator" "Move replicas and leaders, drain and remove nodes."
     Admin "admin" "Do everything."
     Auditor "auditor" "Read the audit log, and see the mode, keys and grants."
+    Viewer "viewer" "See topics, subscriptions, backlogs, metrics and findings, but no messages."
 }
 
 impl Permission {
@@ -124,6 +125,7 @@ impl Role {
             }
             Role::Admin => true,
             Role::Auditor => matches!(permission, P::AuditRead | P::AccessGet),
+            Role::Viewer => matches!(permission, P::ClusterGet | P::TopicsGet | P::SubscriptionsGet),
         }
     }
 }

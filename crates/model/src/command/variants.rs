@@ -28,7 +28,8 @@ const _: () = {
         | Role::Owner
         | Role::Operator
         | Role::Admin
-        | Role::Auditor) = it;
+        | Role::Auditor
+        | Role::Viewer) = it;
     }
     const fn quotas(scope: &QuotaScope, resource: Resource) {
         let (QuotaScope::Caller(_) | QuotaScope::Names(_)) = scope;

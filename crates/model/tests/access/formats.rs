@@ -54,6 +54,31 @@ fn key_and_grant_encodings_are_stable() {
     assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
 }
 
+/// Golden bytes in logs. A node of feature level 6 can't decode the role, so no tag of its levels may carry it.
+#[test]
+fn the_role_viewer_has_a_stable_encoding_of_feature_level_7() {
+    let caller = || Caller::Key("v".parse().unwrap());
+    let grant = Grant { role: Role::Viewer, pattern: Pattern::parse("pay.*").unwrap() };
+    let changes = [
+        AccessChange::Grant { caller: caller(), grant },
+        AccessChange::Revoke { caller: caller(), role: Some(Role::Viewer), pattern: None },
+    ];
+
+    let encoded = changes.map(|change| {
+        let command = MetaCommand::Access(AccessCommand { by: Vec::new(), change });
+        let bytes = command.encode();
+        assert_eq!(quorate_model::level::command_level(&bytes), 7);
+        assert_eq!(Command::decode(&bytes), Ok(Command::Meta(command)));
+        let of_level_2 = [&[0x84], &bytes[1..]].concat();
+        assert!(MetaCommand::decode(&of_level_2.into()).is_err());
+        hex(&bytes)
+    });
+    insta::assert_snapshot!(encoded.join("\n"), @r"
+        b409000300017607057061792e2a
+        b4090004000176010700
+        ");
+}
+
 /// Golden bytes in logs and checkpoints. If this test fails, stored data can no longer be read.
 #[test]
 fn audit_log_encodings_are_stable() {
@@ -221,5 +246,6 @@ fn the_permissions_of_each_role_are_stable() {
         operator: topics.get subscriptions.get cluster.get cluster.operate
         admin: topics.get topics.create topics.update topics.delete topics.publish topics.read topics.erase subscriptions.get subscriptions.create subscriptions.update subscriptions.delete subscriptions.seek subscriptions.consume cluster.get cluster.operate access.get access.grant access.change audit.read cluster.import
         auditor: access.get audit.read
+        viewer: topics.get subscriptions.get cluster.get
         ");
 }
