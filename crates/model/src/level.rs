@@ -214,6 +214,8 @@ tags! {
     MetaFinishPaused = 176 since 6;
     /// A metadata command that grants or revokes the role `viewer`, encoded like [`Tag::Meta`].
     MetaViewer = 180 since 7;
+    /// A metadata command that sets the further names of a node's certificate, encoded like [`Tag::Meta`].
+    MetaTlsNames = 181 since 7;
 }
 
 /// The feature level that an encoded command requires. `u32::MAX` if this build doesn't know the command.

@@ -52,6 +52,7 @@ const TAG_META_SCHEDULE: u8 = Tag::MetaSchedule as u8;
 const TAG_META_SCHEDULE_TIMES: u8 = Tag::MetaScheduleTimes as u8;
 const TAG_META_FINISH_PAUSED: u8 = Tag::MetaFinishPaused as u8;
 const TAG_META_VIEWER: u8 = Tag::MetaViewer as u8;
+const TAG_META_TLS_NAMES: u8 = Tag::MetaTlsNames as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. All of their names come from one
 /// token of an identity provider.
@@ -180,6 +181,7 @@ impl MetaCommand {
                 | TAG_META_SCHEDULE_TIMES
                 | TAG_META_FINISH_PAUSED
                 | TAG_META_VIEWER
+                | TAG_META_TLS_NAMES
                 | TAG_META_SHARE_GROUP
                 | TAG_META_EXTENDED_NAME),
             ) => tag,
@@ -311,6 +313,7 @@ impl MetaCommand {
                 | ReplicaCommand::Prefer { .. },
             ) => TAG_META,
             MetaCommand::Node(NodeCommand::SetKafkaAddress { .. }) => TAG_META_KAFKA_ADDRESS,
+            MetaCommand::Node(NodeCommand::SetTlsNames { .. }) => TAG_META_TLS_NAMES,
             MetaCommand::SetClusterId(_) => TAG_META_CLUSTER_ID,
             MetaCommand::Attributed(..) => TAG_META_ATTRIBUTED,
             MetaCommand::Access(AccessCommand { change: AccessChange::SetQuota { limits, .. }, .. })
