@@ -16,6 +16,10 @@ alerting:
 
 scrape_configs:
   - job_name: quorate   # the alerts and the dashboard look for this name
+    # An open cluster needs none of the next three settings. Both files are beside this one.
+    scheme: https
+    tls_config: { ca_file: ca.pem }   # the output of `quorate access ca`
+    authorization: { credentials_file: metrics.key }   # a key with the role viewer on `*`
     static_configs:
       # listen.metrics of each node. By default it is 127.0.0.1:9090: set it to an address that Prometheus can reach.
       - targets: ["broker-1:9090", "broker-2:9090", "broker-3:9090"]

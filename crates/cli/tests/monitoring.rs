@@ -159,7 +159,7 @@ fn receive_alerts(runtime: &tokio::runtime::Runtime, received: Arc<Mutex<String>
 
 #[test]
 fn prometheus_fills_every_dashboard_panel_and_alerts_on_a_dead_node() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_with(3, &["--secure"]);
     let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
     run("topic create orders --partitions 3").ok();
     run("subscription create billing --topic orders").ok();
@@ -167,6 +167,9 @@ fn prometheus_fills_every_dashboard_panel_and_alerts_on_a_dead_node() {
     run("group seek reports --topic orders --to earliest").ok();
 
     let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("ca.pem"), run("access ca").ok().out).unwrap();
+    let key = run("access key create metrics --role viewer --on *").ok().out;
+    fs::write(directory.path().join("metrics.key"), key).unwrap();
     let targets = cluster.nodes.iter().map(|node| format!("\"{}\"", node.metrics.trim_start_matches("http://")));
     let targets = targets.collect::<Vec<_>>().join(", ");
     let settings = run("generate prometheus").ok().text().replace("15s", "1s");

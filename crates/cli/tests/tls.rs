@@ -151,6 +151,30 @@ fn cluster_health_names_the_certificate_error_of_a_node() {
     cluster.run(&health).fails(10, &[&node, "doesn't trust its certificate"]);
 }
 
+#[test]
+fn a_certificate_of_the_clusters_ca_follows_the_setting_tls_names() {
+    let cluster = Cluster::start_with(3, &["--secure"]);
+    let directory = tempfile::tempdir().unwrap();
+    let [ca, key] = ["ca.pem", "key"].map(|name| directory.path().join(name).display().to_string());
+    fs::write(&ca, cluster.line("access ca").ok().out).unwrap();
+    cluster.line(&format!("access key create shop --file {key}")).ok();
+    let is_covered = |node: u64, name: &str| {
+        let server = &cluster.node(node).client;
+        let options = format!("--server {server} --ca-file {ca} --key-file {key} --server-name {name} --timeout 2s");
+        cluster.line(&format!("{options} access whoami")).code == Some(0)
+    };
+
+    cluster.reconfigure(2, &[("tls", "names", Some("bus.example.com, 192.0.2.7"))]);
+    eventually("both names are covered", || {
+        (is_covered(2, "bus.example.com") && is_covered(2, "192.0.2.7")).then_some(())
+    });
+    assert!(!is_covered(1, "bus.example.com"), "the names belong to one node");
+
+    cluster.reconfigure(2, &[("tls", "names", Some("other"))]);
+    eventually("the new name is covered", || is_covered(2, "other").then_some(()));
+    assert!(!is_covered(2, "bus.example.com"));
+}
+
 /// A client authenticates with a certificate from another CA, as in a service mesh.
 #[test]
 fn a_client_certificate_authenticates_without_an_api_key() {

@@ -103,8 +103,8 @@ pub(crate) const FOR_FAULTS: [Tool; 7] = [
 ];
 
 pub(crate) const DPKG_DEV: Tool = program("dpkg-shlibdeps", "dpkg-dev");
-pub(crate) const FOR_PACKAGE_TESTS: [Tool; 4] =
-    [IP, PYTHON, program("buildah", "buildah"), program("mmdebstrap", "mmdebstrap")];
+pub(crate) const FOR_PACKAGE_TESTS: [Tool; 5] =
+    [IP, PYTHON, MAVEN, program("buildah", "buildah"), program("mmdebstrap", "mmdebstrap")];
 
 pub(crate) const SHELLCHECK: Tool = program("shellcheck", "shellcheck");
 pub(crate) const TSC: Tool = program("tsc", "node-typescript");
