@@ -79,7 +79,7 @@ pub struct Progress {
 /// Whether a later round may succeed without any change.
 #[must_use]
 pub fn is_transient(error: &Error) -> bool {
-    let lasting = [Reason::TopicNotFound, Reason::PermissionDenied, Reason::Unauthenticated];
+    let lasting = [Reason::TopicNotFound, Reason::PermissionDenied, Reason::Unauthenticated, Reason::TlsRequired];
     match error {
         Error::Cluster(error) => !lasting.into_iter().any(|reason| error.is(reason)),
         Error::Store(quorate_objects::Error::NotSupported { .. }) => false,

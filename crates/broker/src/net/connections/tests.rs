@@ -155,7 +155,7 @@ async fn a_connection_closes_when_its_client_certificate_expires() {
     let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
     let (connection, mut far) = one(LIMITS).await;
     far.write_all(http1::PREFACE).await.unwrap();
-    connection.connect_info().certificate.set(certificate.der().to_vec()).unwrap();
+    connection.connect_info().certificate.set(Some(certificate.der().to_vec())).unwrap();
     let _subscriber = connection.connect_info().begin(1, RequestKind::Subscriber).unwrap();
     let (lived, why) = lifetime(connection).await;
     assert_eq!(why, "the client's certificate has expired");
