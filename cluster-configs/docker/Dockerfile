@@ -23,5 +23,6 @@ VOLUME /data
 EXPOSE 50051 9090
 HEALTHCHECK --interval=10s --start-period=1m CMD ["curl", "--fail", "--silent", "--noproxy", "*", "http://127.0.0.1:9090/readyz"]
 ENTRYPOINT ["quorate"]
-# A cluster of one node, for clients on the container's host.
-CMD ["server", "--set", "node.id=1", "--set", "cluster.voters=1=127.0.0.1:50052", "--set", "node.client_address=127.0.0.1:50051"]
+# A secured cluster of one node, for clients on the container's host. It writes admin.key and ca.pem to /data/node.
+CMD ["server", "--set", "node.id=1", "--set", "cluster.voters=1=127.0.0.1:50052", "--set", "node.client_address=127.0.0.1:50051", \
+    "--set", "tls.names=localhost"]

@@ -1,4 +1,5 @@
-# Scrapes the three nodes of this directory, and evaluates Quorate's alerts.
+# Scrapes the three nodes of this directory, and evaluates Quorate's alerts. Over loopback, that needs no key.
+# `quorate generate prometheus` prints a configuration for other machines, with TLS and a key.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

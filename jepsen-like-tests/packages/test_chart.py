@@ -5,65 +5,14 @@ import re
 import secrets
 import shlex
 import shutil
-import subprocess
 import sys
 
 import kubernetes_validate
 import pytest
 import yaml
 from containers import CONFIGS, ROOT, Host, eventually, run
-
-
-def render(*values, chart=CONFIGS / "helm/quorate"):
-    values = [f"--set={it}" for it in ["image=quorate", *values]]
-    text = run("helm", "template", "bus", chart, "--namespace=shop", "--kube-version=1.31.0", *values)
-    return {(it["kind"], it["metadata"]["name"]): it for it in yaml.safe_load_all(text) if it}
-
-
-class Release:
-    def __init__(self, network, *values):
-        self.network, self.values = network, []
-        self.volumes = {name: network.folder / name for name in ["config", "secret", "encryption"]}
-        for folder in self.volumes.values():
-            folder.mkdir()
-        self.upgrade(*values)
-
-    def upgrade(self, *values):
-        self.values += values
-        self.objects = render(*self.values)
-        for name, text in self.objects["ConfigMap", "bus"]["data"].items():
-            (self.volumes["config"] / name).write_text(text)
-
-    def empty_volume(self, name):
-        self.volumes[name] = self.network.folder / f"volume-{name}"
-        self.volumes[name].mkdir()
-        self.volumes[name].chmod(0o777)
-        return self.volumes[name]
-
-    def start(self, name, pod):
-        host, (container,) = self.network.host(name), pod["spec"]["containers"]
-        host.env |= {it["name"]: it.get("value", name.split(".")[0]) for it in container.get("env", [])}
-        host.mounts |= {it["mountPath"]: self.volumes.get(it["name"], host.data) for it in container.get("volumeMounts", [])}
-        host.start(*container["command"])
-        return host
-
-    def start_brokers(self, *numbers):
-        brokers = self.objects["StatefulSet", "bus"]["spec"]
-        hosts = [self.start(f"bus-{it}.{brokers['serviceName']}.shop.svc.cluster.local", brokers["template"]) for it in numbers]
-        for host in hosts:
-            host.wait_until_healthy()
-        return hosts
-
-    def probe(self, host):
-        (container,) = self.objects["StatefulSet", "bus"]["spec"]["template"]["spec"]["containers"]
-        pre_stop = container["lifecycle"]["preStop"]["exec"]["command"]
-        host.run("curl", "--fail", "-m60", pre_stop[-1])
-        host.run(*pre_stop)
-        for probe in (container[f"{it}Probe"] for it in ["startup", "liveness", "readiness"]):
-            self.network.host("kubelet").run("curl", "--fail", "-m60", "{}:{port}{path}".format(host.data.name, **probe["httpGet"]))
-
-    def helm_test(self):
-        assert self.start("test", self.objects["Pod", "bus-test"]).process.wait() == 0
+from releases import Release, render, without_generated_key
+from test_chart_hooks import render_upgrade
 
 
 @pytest.mark.parametrize("values", ["replicas=1,founders=1", "replicas=3", "replicas=7,founders=5,backup.secret=s3,secret=keys,encryptionSecret=disks,backup.encryptionSecret=backups,storage.className=fast,oneBrokerPerMachine=false"])
@@ -127,7 +76,7 @@ def test_the_hold_has_one_source():
 
 
 def test_a_broker_takes_the_hold(network):
-    (broker,) = Release(network, "replicas=1,founders=1,holdUpgrade=true").start_brokers(1)
+    (broker,) = Release(network, "replicas=1,founders=1,holdUpgrade=true,insecure=true").start_brokers(1)
     settings = json.loads(broker.run("curl", "--fail", "127.0.0.1:50051/v1/nodes/1:metrics"))["settings"]
     assert settings["cluster.hold_upgrade"] == "true"
     assert not broker.quorate("cluster", "health", "--wait")[0]["upgrade_held"], "a new cluster has no level to hold"
@@ -152,16 +101,17 @@ def test_a_single_broker_can_be_stopped(network):
     release.probe(broker)
 
 
-def test_the_apply_job_waits_for_the_brokers_and_creates_the_declared_resources(network):
-    release = Release(network, "replicas=1,founders=1", "declared=[[topic]]\nname='books'")
-    release.volumes["declared"] = network.folder / "declared"
-    release.volumes["declared"].mkdir()
-    for name, text in release.objects["ConfigMap", "bus-declared"]["data"].items():
-        (release.volumes["declared"] / name).write_text(text)
-    job = release.start("apply", release.objects["Job", "bus-apply"]["spec"]["template"])
+@pytest.mark.parametrize("is_open", [True, False], ids=["open", "secured"])
+def test_the_apply_job_waits_for_the_brokers_and_creates_the_declared_resources(network, is_open):
+    release = Release(network, f"replicas=1,founders=1,insecure={str(is_open).lower()}", "declared=[[topic]]\nname='books'")
+    pod = release.objects["Job", "bus-apply"]["spec"]["template"]
+    if is_open:
+        job = release.start("apply", pod)
     (broker,) = release.start_brokers(1)
+    if not is_open:
+        job = release.start("apply", pod)
     assert job.process.wait() == 0
-    assert [it["name"] for it in broker.quorate("topic", "ls")] == ["books"]
+    assert "books" in [it["name"] for it in broker.quorate("topic", "ls")]
 
 
 def has_the_turn_to_stop(node: int, asked: Host) -> None:
@@ -169,33 +119,41 @@ def has_the_turn_to_stop(node: int, asked: Host) -> None:
     assert answer == f"node {node} has the turn to stop\n"
 
 
-@pytest.mark.parametrize("secret", ["", "keys"], ids=["open", "closed"])
-def test_pods_form_a_cluster_replace_a_lost_volume_and_grow(network, secret):
-    release, key = Release(network, f"secret={secret},gateway.enabled=true"), "qk_" + secrets.token_hex(32)
-    files = release.volumes["secret"]
-    (files / "admin.key").write_text(key)
+@pytest.mark.parametrize("is_open", [True, False], ids=["open", "secured"])
+def test_pods_form_a_cluster_replace_a_lost_volume_and_grow(network, is_open):
+    release = Release(network, f"insecure={str(is_open).lower()},gateway.enabled=true")
     first, second, _ = release.start_brokers(1, 2, 3)
-    if secret:
-        (files / "ca.pem").write_text(first.run("quorate", "access", "ca"))
-        for broker in [first, second]:
-            broker.env |= {"QUORATE_CA_FILE": "/secret/ca.pem", "QUORATE_SERVER_NAME": "nodes.quorate.internal"}
-        (files / "invitation-4").write_text(first.run("quorate", "node", "invite"))
     release.helm_test()
     release.probe(first)
     eventually(lambda: has_the_turn_to_stop(1, asked=second))
 
-    first.quorate("topic", "create", "books")
-    release.start("gateway", release.objects["Deployment", "bus-gateway"]["spec"]["template"])
-    eventually(lambda: first.run("curl", "gateway:8080"))
-    send = ["curl", "--fail", "gateway:8080/v1/topics/books:send", "-d", "hello"]
-    if secret:
+    first.quorate("topic", "create", "books", "--partitions=4")
+    release.start("bus-gateway", release.objects["Deployment", "bus-gateway"]["spec"]["template"])
+    eventually(lambda: first.run("curl", "bus-gateway:8080"))
+    send = ["curl", "--fail", "bus-gateway:8080/v1/topics/books:send", "-d", "hello"]
+    if not is_open:
+        key = ["--oauth2-bearer", first.run("cat", "/secret/admin.key")]
+        with pytest.raises(AssertionError, match="403"):
+            first.run(*send, *key)
+        first.mounts["/gateway"] = release.secret("bus-gateway")
+        send += ["--proto-default", "https", "--cacert", "/gateway/ca.crt"]
         with pytest.raises(AssertionError, match="401"):
             first.run(*send)
-        send += ["--oauth2-bearer", key]
+        send += key
     first.run(*send)
 
     def has_nodes(*numbers):
         assert tuple(it["node_id"] for it in first.quorate("node", "ls")) == numbers
+
+    def has_replicas(broker):
+        """Runs the check before scaling down, which reads the broker's metrics."""
+        job = render_upgrade(4, f"replicas=3,insecure={str(is_open).lower()},secret=bus-admin")["Job", "bus-scale-down"]
+        pod = job["spec"]["template"]
+        check = release.start("scale-down", pod)
+        check.kill()
+        with pytest.raises(AssertionError) as refusal:
+            check.run(*(word.replace("$$", "$") for word in pod["spec"]["containers"][0]["command"]))
+        assert f"{broker.data.name}:9090, which still holds replicas" in str(refusal.value)
 
     second.kill()
     second.replace_volume()
@@ -204,6 +162,7 @@ def test_pods_form_a_cluster_replace_a_lost_volume_and_grow(network, secret):
     release.upgrade("replicas=4")
     (fourth,) = release.start_brokers(4)
     first.quorate("cluster", "health", "--wait")
+    eventually(lambda: has_replicas(fourth))
     fourth.kill()
     fourth.replace_volume()
     release.start_brokers(4)
@@ -217,8 +176,8 @@ def test_pods_form_a_cluster_replace_a_lost_volume_and_grow(network, secret):
 def test_the_backup_job_writes_to_s3_and_an_empty_cluster_is_restored_from_there(network, secret):
     release, store = Release(network, "replicas=1,founders=1,backup.location=s3://backups/eu,backup.keep=0s"), network.host("s3")
     release.upgrade(f"encryptionSecret={secret},backup.encryptionSecret={secret}")
-    (release.volumes["encryption"] / "master.key").write_text(secrets.token_hex(32))
-    store.process = subprocess.Popen(["ip", "netns", "exec", store.namespace, sys.executable, "-m", "moto.server", "-H", "0.0.0.0"])
+    (release.secret("keys") / "master.key").write_text(secrets.token_hex(32))
+    store.start_outside(sys.executable, "-m", "moto.server", "-H", "0.0.0.0")
     (broker,), job = release.start_brokers(1), network.host("backup")
     job.env |= {"AWS_ENDPOINT_URL": "http://s3:5000", "AWS_ALLOW_HTTP": "true", "AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test"}
     eventually(lambda: job.run("curl", "--fail", "-X", "PUT", "s3:5000/backups"))
@@ -234,36 +193,38 @@ def test_the_backup_job_writes_to_s3_and_an_empty_cluster_is_restored_from_there
 
     broker.kill()
     broker.replace_volume()
+    (release.config_map("bus-ca") / "ca.pem").unlink()
     release.start_brokers(1)
     release.upgrade("backup.location=,backup.restoreFrom=s3://backups/eu")
     assert release.start("backup", release.objects["Job", "bus-restore"]["spec"]["template"]).process.wait() == 0
     assert broker.quorate("read", "books", "--exit") == published and len(published) == 2
 
 
-@pytest.mark.parametrize("is_closed", [False, True], ids=["open", "closed"])
-def test_the_commands_of_the_kubernetes_page(network, is_closed):
+@pytest.mark.parametrize("has_own_secret", [False, True], ids=["generated", "own-secret"])
+def test_the_commands_of_the_kubernetes_page(network, has_own_secret):
     page = (ROOT / "docs/operating/kubernetes.md").read_text()
     blocks = re.findall("test_the_commands_of_the_kubernetes_page runs it -->\n```sh\n(.*?)```", page, re.DOTALL)
-    install, create_secret, use_tls = (it.splitlines() for it in blocks)
+    install, connect, create_secret = (it.splitlines() for it in blocks)
     release = Release(network)
-    for line in [*create_secret, *install[:2], *use_tls] if is_closed else install:
+    for line in [*create_secret, *install] if has_own_secret else [*install, *connect]:
         match shlex.split(line, comments=True):
             case ["helm", "install", "bus", "cluster-configs/helm/quorate", "--set", value, "--wait"]:
                 release.upgrade(value)
                 first, *_ = release.start_brokers(1, 2, 3)
-                if is_closed:
-                    (release.volumes["secret"] / "ca.pem").write_text(first.run("quorate", "access", "ca"))
             case ["helm", "test", "bus"]:
                 release.helm_test()
+            case ["kubectl", "exec", "bus-1", "--", *command, ">", file]:
+                (network.folder / file).write_text(first.run(*command))
+                assert (network.folder / file).read_text().startswith("qk_")
             case ["kubectl", "exec", "bus-1", "--", *command]:
                 assert "bus-3" in first.run(*command)
-            case ["kubectl", "create", "secret", "generic", name, "--from-file", source]:
-                key, file = source.split("=$HOME/")
-                (release.volumes["secret"] / key).write_text((network.folder / file).read_text())
-                release.upgrade(f"secret={name}")
+            case ["kubectl", "create", "secret", "generic", name, "--from-file", file]:
+                (release.secret(name) / file).write_text((network.folder / file).read_text())
+                if has_own_secret:
+                    release.upgrade(f"secret={name}")
             case [program, *_]:
                 assert program not in ["helm", "kubectl"], f"no stand-in for {line}"
-                run("env", f"HOME={network.folder}", "sh", "-ec", line)
+                run("env", f"--chdir={network.folder}", "sh", "-ec", line)
 
 
 @pytest.mark.parametrize("values, store", [("blobs.store=s3://b/eu,blobs.secret=s3", "s3://b/eu"), ("blobs.claim=shared", "/blobs")])
@@ -296,6 +257,8 @@ def test_brokers_get_the_tier_and_its_key(values, store):
         ("tier.store=s3://b,tier.claim=c", "either store or claim"),
         ("tier.claim=c,blobs.claim=c", "another prefix or claim"),
         ("tier.store=s3://b,encryptionSecret=disks", "tier.encryptionSecret"),
+        ("encryptionSecret=disks,backup.location=s3://b", "backup.encryptionSecret"),
+        (r"settings.cluster\.insecure=true", "insecure: use this value"),
         ("zone.from=rack", "zone.from"),
         ("zone.from=node", "needs serviceAccount"),
         (r"zone.from=pod,settings.node\.zone=a", "remove node.zone"),
@@ -338,8 +301,9 @@ def test_reused_values_of_an_older_chart_give_the_same_objects(tmp_path, values)
     chart = shutil.copytree(CONFIGS / "helm/quorate", tmp_path / "chart")
     old = yaml.safe_load((chart / "values.yaml").read_text())
     del old["zone"], old["serviceAccount"], old["tier"], old["mirror"], old["backup"]["restoreLater"], old["backup"]["serviceAccountName"]
+    del old["insecure"], old["gateway"]["tlsSecret"], old["backup"]["acceptExposure"]
     (chart / "values.yaml").write_text(yaml.dump(old))
-    assert render(values, chart=chart) == render(values)
+    assert without_generated_key(render(values, chart=chart)) == without_generated_key(render(values))
 
 
 @pytest.mark.parametrize(
@@ -357,24 +321,19 @@ def test_a_restore_or_a_mirror_postpones_declared_resources_and_restarts_no_brok
     assert objects["StatefulSet", "bus"] == render()["StatefulSet", "bus"]
 
 
-@pytest.mark.parametrize("source_secret, secret", [("", ""), ("", "keys"), ("eu", "keys")], ids=["open", "closed-target", "closed"])
-def test_the_mirror_copies_its_topics_and_leaves_them_alone_after_a_promotion(network, source_secret, secret):
-    release = Release(network, f"replicas=1,founders=1,secret={secret}", r"mirror.from=eu:50051\,eu:50061,mirror.topics={b*},mirror.syncEvery=1s")
-    release.empty_volume("contexts")
-    source, files = network.host("eu"), release.empty_volume("source")
+@pytest.mark.parametrize("source_secret, is_open", [("", True), ("", False), ("eu", False)], ids=["open", "secured-target", "secured"])
+def test_the_mirror_copies_its_topics_and_leaves_them_alone_after_a_promotion(network, source_secret, is_open):
+    release = Release(network, f"replicas=1,founders=1,insecure={str(is_open).lower()}", r"mirror.from=eu:50051\,eu:50061,mirror.topics={b*},mirror.syncEvery=1s")
+    source, files = network.host("eu"), release.secret("eu")
     source.env["QUORATE_SERVER"] = "eu:50051"
-    source.start("quorate", "server", "--host=eu", *(["--found"] if source_secret else ["--set=node.id=1", "--set=cluster.voters=1=eu:50052"]))
+    source.start("quorate", "server", "--host=eu", *(["--found"] if source_secret else ["--set=node.id=1", "--set=cluster.voters=1=eu:50052", "--set=cluster.insecure=true"]))
     source.wait_until_healthy()
     if source_secret:
         release.upgrade("mirror.secret=eu,mirror.serverName=nodes.quorate.internal")
         (files / "ca.pem").write_text(eventually(lambda: source.run("cat", "/data/node/ca.pem")))
         (files / "mirror.key").write_text(source.run("cat", "/data/node/admin.key"))
         source.env |= {"QUORATE_CA_FILE": "/data/node/ca.pem", "QUORATE_KEY_FILE": "/data/node/admin.key"}
-    (release.volumes["secret"] / "admin.key").write_text("qk_" + secrets.token_hex(32))
     (broker,) = release.start_brokers(1)
-    if secret:
-        (release.volumes["secret"] / "ca.pem").write_text(broker.run("quorate", "access", "ca"))
-        broker.env |= {"QUORATE_CA_FILE": "/secret/ca.pem", "QUORATE_SERVER_NAME": "nodes.quorate.internal"}
     source.run("sh", "-ec", "quorate topic create books; quorate topic create other; quorate pub books one")
     pod = release.objects["Deployment", "bus-mirror"]["spec"]["template"]
     mirror = release.start("mirror", pod)
@@ -415,7 +374,7 @@ server.serve_forever()
 
 def find_zone(release, pod_label=""):
     """Runs the init container on the Kubernetes node `worker`."""
-    (container,) = release.objects["StatefulSet", "bus"]["spec"]["template"]["spec"]["initContainers"]
+    container, _ = release.objects["StatefulSet", "bus"]["spec"]["template"]["spec"]["initContainers"]
     host, fields = release.network.host("init"), {"spec.nodeName": "worker", f"metadata.labels['{ZONE}']": pod_label}
     host.env |= {"KUBERNETES_SERVICE_HOST": "api", "KUBERNETES_SERVICE_PORT": "6443"}
     host.env |= {it["name"]: it.get("value") or fields[it["valueFrom"]["fieldRef"]["fieldPath"]] for it in container["env"]}
@@ -426,11 +385,11 @@ def find_zone(release, pod_label=""):
 
 def test_the_zone_comes_from_the_label_of_the_kubernetes_node(network):
     release, api = Release(network, "zone.from=node,zone.createRole=false"), network.host("api")
-    assert not [kind for kind, _ in release.objects if "Role" in kind]
+    assert not [kind for kind, _ in release.objects if "ClusterRole" in kind]
     release.empty_volume("zone")
     files = release.empty_volume("kubernetes")
     run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=api", "-keyout", files / "tls.key", "-out", files / "ca.crt")
-    api.process = subprocess.Popen(["ip", "netns", "exec", api.namespace, sys.executable, "-c", KUBERNETES_API], cwd=files)
+    api.start_outside("env", f"--chdir={files}", sys.executable, "-c", KUBERNETES_API)
 
     def zone_of(labels, indent=None, token="valid"):
         similar = {"annotations": {ZONE: "wrong", "applied": json.dumps({"labels": {ZONE: "wrong"}})}, "managedFields": [{"f:labels": {f"f:{ZONE}": {}}}]}

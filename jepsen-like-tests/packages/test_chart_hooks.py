@@ -1,4 +1,4 @@
-"""The chart's hooks for stopping brokers. Helm renders them against a mock of Kubernetes, and they need no image."""
+"""The chart's hooks and lookups. Helm renders them against a mock of Kubernetes, and they need no image."""
 
 import json
 import os
@@ -15,13 +15,16 @@ import kubernetes_validate
 import pytest
 import yaml
 from containers import CONFIGS, eventually, run
+from releases import render
 
 CHART = CONFIGS / "helm/quorate"
 
 # The kinds of the chart's default objects, by API version.
 KINDS = {
-    "v1": ["ConfigMap", "Service", "Pod"],
-    "apps/v1": ["StatefulSet"],
+    "v1": ["ConfigMap", "Secret", "Service", "ServiceAccount", "Pod"],
+    "apps/v1": ["StatefulSet", "Deployment"],
+    "autoscaling/v2": ["HorizontalPodAutoscaler"],
+    "rbac.authorization.k8s.io/v1": ["Role", "RoleBinding"],
     "batch/v1": ["Job"],
     "policy/v1": ["PodDisruptionBudget"],
     "networking.k8s.io/v1": ["NetworkPolicy"],
@@ -48,10 +51,10 @@ def serve(answer: Callable[[str], tuple[int, Any]]) -> Iterator[str]:
             server.shutdown()
 
 
-def kubernetes_documents(running: int | None) -> dict[str, Any]:
-    """The documents of a Kubernetes API by path, with a StatefulSet `bus` of `running` pods."""
+def kubernetes_documents(running: int | None, secrets: list[Any]) -> dict[str, Any]:
+    """The documents of a Kubernetes API by path, with a StatefulSet `bus` of `running` pods, and Secrets."""
     grouped = [it for it in KINDS if "/" in it]
-    groups = [{"name": it.split("/")[0], "versions": [{"groupVersion": it, "version": "v1"}]} for it in grouped]
+    groups = [{"name": it.split("/")[0], "versions": [{"groupVersion": it, "version": it.split("/")[1]}]} for it in grouped]
     documents: dict[str, Any] = {
         "/version": {"major": "1", "minor": "31", "gitVersion": "v1.31.0"},
         "/api": {"kind": "APIVersions", "versions": ["v1"]},
@@ -62,19 +65,23 @@ def kubernetes_documents(running: int | None) -> dict[str, Any]:
         path = f"/apis/{version}" if "/" in version else "/api/v1"
         documents[path] = {"kind": "APIResourceList", "groupVersion": version, "resources": resources}
 
+    metadata = {
+        "name": "bus",
+        "labels": {"app.kubernetes.io/managed-by": "Helm"},
+        "annotations": {"meta.helm.sh/release-name": "bus", "meta.helm.sh/release-namespace": "shop"},
+    }
+    for secret in secrets:
+        name = secret["metadata"]["name"]
+        documents[f"/api/v1/namespaces/shop/secrets/{name}"] = secret | {"metadata": metadata | {"name": name}}
     if running is not None:
-        metadata = {
-            "name": "bus",
-            "labels": {"app.kubernetes.io/managed-by": "Helm"},
-            "annotations": {"meta.helm.sh/release-name": "bus", "meta.helm.sh/release-namespace": "shop"},
-        }
         brokers = {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata, "spec": {"replicas": running}}
         documents["/apis/apps/v1/namespaces/shop/statefulsets/bus"] = brokers
     return documents
 
 
-def render_upgrade(running: int | None, values: str) -> dict[tuple[str, str], Any]:
-    documents = kubernetes_documents(running)
+def render_upgrade(running: int | None, values: str, secrets: list[Any] | None = None) -> dict[tuple[str, str], Any]:
+    """Without `secrets`, the release has the Secret that a default installation generates."""
+    documents = kubernetes_documents(running, [render()["Secret", "bus-admin"]] if secrets is None else secrets)
 
     def answer(target: str) -> tuple[int, Any]:
         path = target.split("?")[0]
@@ -85,6 +92,21 @@ def render_upgrade(running: int | None, values: str) -> dict[tuple[str, str], An
         options = ["--namespace=shop", "--is-upgrade", "--disable-openapi-validation", "--kube-version=1.31.0"]
         text = run("helm", "template", "bus", CHART, *connection, *options, f"--set=image=quorate,{values}")
     return {(it["kind"], it["metadata"]["name"]): it for it in yaml.safe_load_all(text) if it}
+
+
+def test_an_upgrade_keeps_the_generated_secrets() -> None:
+    names = [("Secret", "bus-admin"), ("Secret", "bus-gateway")]
+    installed, other = (render_upgrade(None, "gateway.enabled=true", secrets=[]) for _ in range(2))
+    upgraded = render_upgrade(3, "gateway.enabled=true", secrets=[installed[name] for name in names])
+    for name in names:
+        assert upgraded[name] == installed[name] != other[name]
+
+
+def test_an_open_release_upgrades_only_with_insecure() -> None:
+    with pytest.raises(AssertionError, match="upgrade with --set insecure=true"):
+        render_upgrade(3, "replicas=3", secrets=[])
+    assert not [kind for kind, _ in render_upgrade(3, "insecure=true", secrets=[]) if kind in ["Secret", "Role"]]
+    assert ("Secret", "bus-admin") not in render_upgrade(3, "secret=keys", secrets=[])
 
 
 @pytest.mark.parametrize(
@@ -171,6 +193,16 @@ def test_the_check_refuses_a_broker_that_returns_with_its_replicas_during_the_wa
 
     assert done.returncode == 1
     assert f"{address}, which still holds replicas: 2" in done.stderr
+
+
+def test_the_check_refuses_a_ready_broker_whose_metrics_it_may_not_read() -> None:
+    with serve(lambda path: (403 if path == "/metrics" else 200, "")) as address:
+        env = os.environ | {"DEPARTING": address, "REMAINING": address, "WAIT_SECONDS": "1"}
+        command = ["sh", str(CHART / "files/scale-down.sh")]
+        done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 1
+    assert "doesn't show its metrics" in done.stderr
 
 
 def test_a_pod_reserves_its_turn_before_it_stops() -> None:

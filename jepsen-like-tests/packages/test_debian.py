@@ -58,11 +58,15 @@ def test_an_upgrade_keeps_settings_and_a_purge_keeps_messages(root, tmp_path, re
 
     unit = dict(re.findall(r"^(\w+)=(.*)", UNIT.read_text(), re.MULTILINE))
     (root / "data").mkdir()
-    network = Network(SimpleNamespace(root=root, config={"User": unit["User"], "Env": ["QUORATE_SERVER=127.0.0.1:50051"]}), tmp_path)
+    env = ["QUORATE_SERVER=127.0.0.1:50051"]
+    network = Network(SimpleNamespace(root=root, config={"User": unit["User"], "Env": env}), tmp_path)
     request.addfinalizer(network.close)
     machine, state = network.host("machine"), f"var/lib/{unit['StateDirectory']}"
     machine.mounts[f"/{state}"] = root / state
     machine.start(*unit["ExecStart"].split())
+    with pytest.raises(AssertionError, match="has no API key"):
+        machine.quorate("topic", "ls", "--timeout=90s")
+    machine.env |= {"QUORATE_KEY_FILE": f"/{state}/admin.key", "QUORATE_CA_FILE": f"/{state}/ca.pem"}
     eventually(lambda: machine.quorate("cluster", "health"))
     machine.quorate("topic", "create", "books")
     machine.quorate("pub", "books", "hello")

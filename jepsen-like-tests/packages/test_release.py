@@ -75,7 +75,7 @@ def test_the_program_runs_the_tutorial(request, file, tmp_path):
 
 def test_the_chart_has_the_version_and_renders_like_its_source():
     assert f"version: {VERSION}" in run("helm", "show", "chart", CHART).splitlines()
-    template = ["helm", "template", "--kube-version=1.31.0", "--set=image=quorate", "bus"]
+    template = ["helm", "template", "--kube-version=1.31.0", "--set=image=quorate,secret=keys", "bus"]
     assert run(*template, CHART) == run(*template, CONFIGS / "helm/quorate")
 
 

@@ -9,7 +9,7 @@ import time
 
 import pytest
 from containers import ROOT, eventually, require, run
-from test_chart import render
+from releases import render
 
 USER, PASSWORD = "quorate", "not-a-secret"
 
@@ -88,7 +88,7 @@ def start_cluster(tmp_path, minio):
 
 
 def backup_job(*values):
-    return render("backup.location=s3://backups/eu,backup.keep=0s", *values)["CronJob", "bus-backup"]["spec"]["jobTemplate"]
+    return render("insecure=true,backup.location=s3://backups/eu,backup.keep=0s", *values)["CronJob", "bus-backup"]["spec"]["jobTemplate"]
 
 
 def test_the_backup_job_prunes_after_a_partial_run_but_not_after_a_failed_one(start_cluster):
@@ -116,7 +116,7 @@ def test_a_backup_outlasts_an_outage_of_a_minute_and_is_restored_as_the_manual_s
     (commands,) = re.findall("```bash\n(.*?)```", (ROOT / "docs/operating/backup.md").read_text(), re.DOTALL)
     chart, *lines = commands.replace("\\\n", "").splitlines()
     assert (ROOT / chart.removeprefix("chart=") / "Chart.yaml").exists()
-    values = ["declared=[[topic]]\nname='books'"]
+    values = ["insecure=true", "declared=[[topic]]\nname='books'"]
     for words in map(shlex.split, lines):
         match words:
             case ["helm", "install", "bus", "$chart", *options] | ["helm", "upgrade", "bus", "$chart", "--reuse-values", *options]:

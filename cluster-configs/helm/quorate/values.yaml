@@ -12,13 +12,15 @@ skipScaleDownCheck: false
 # The first 1, 3 or 5 pods found the cluster; later ones join it. A cluster of 1 cannot grow. Never change this after installing.
 founders: 3
 
-# Name of a Secret that founds the cluster closed; docs/operating/kubernetes.md lists its keys. Empty: the cluster is open.
+# Name of a Secret whose entry admin.key is the administrator's key. Empty: the chart generates the Secret RELEASE-admin.
 secret: ""
+# true lets the cluster be open, so that everybody who reaches it has full access. An open release needs it to upgrade.
+insecure: false
 # Name of a Secret whose entry master.key encrypts the brokers' volumes: see docs/operating/encryption.md. Empty: no encryption.
 encryptionSecret: ""
 # Settings of `quorate server template`, such as { cluster.heal_after_ms: 30min }.
 settings: {}
-# Text of a file for `quorate apply`, given with --set-file declared=resources.toml. With `secret`, it needs admin.key and ca.pem there.
+# Text of a file for `quorate apply`, given with --set-file declared=resources.toml.
 # It is not applied while `backup.restoreFrom` or `mirror.from` is set.
 declared: ""
 
@@ -81,8 +83,15 @@ kafka:
   # Annotations of each Service, in which {n} is replaced too.
   annotations: {}
 
-# Stateless front end for HTTP, gRPC and Pub/Sub clients, scaled by processor load.
-gateway: { enabled: false, minReplicas: 2, maxReplicas: 10, cpu: 500m, memory: 512Mi }
+# Stateless front end for HTTP, gRPC and Pub/Sub clients, scaled by CPU load.
+gateway:
+  enabled: false
+  # Name of a Secret with the gateway's tls.crt and tls.key. Empty: the chart generates the Secret RELEASE-gateway.
+  tlsSecret: ""
+  minReplicas: 2
+  maxReplicas: 10
+  cpu: 500m
+  memory: 512Mi
 
 # ServiceMonitor and alerts for the Prometheus Operator, and a dashboard for Grafana's sidecar. `labels` are those that Prometheus selects.
 monitoring: { enabled: false, labels: {} }
@@ -94,6 +103,8 @@ backup:
   secret: ""
   # Name of a Secret whose entry master.key encrypts the backup, also for `restoreFrom`. Empty: no encryption.
   encryptionSecret: ""
+  # true writes unencrypted backups although the volumes are encrypted.
+  acceptExposure: false
   # Name of an existing account for backups and restores, instead of `serviceAccount`.
   serviceAccountName: ""
   schedule: "0 * * * *"
@@ -112,7 +123,7 @@ backup:
 mirror:
   # Addresses of the source, such as "eu-1:50051,eu-2:50051". Empty: no mirror. Clearing it promotes nothing.
   from: ""
-  # For a closed source: name of a Secret with its ca.pem, and one of its API keys as mirror.key.
+  # For a secured source: name of a Secret with its ca.pem, and one of its API keys as mirror.key.
   secret: ""
   # Name in the source's certificates, if it isn't the host that is connected to: nodes.quorate.internal.
   serverName: ""
@@ -121,6 +132,8 @@ mirror:
   syncEvery: 10s
   # true drops the copy of a partition and continues, if the source's retention has overtaken the mirror.
   acceptGap: false
+  # true copies from a secured source although this release is open.
+  acceptExposure: false
   # true applies `declared` beside the mirror. The file must then name no mirrored topic.
   applyDeclared: false
   cpu: 250m

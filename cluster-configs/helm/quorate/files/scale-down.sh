@@ -8,10 +8,20 @@ get() {
     curl --silent --fail --noproxy '*' --max-time "$1" "http://$2"
 }
 
+# Takes an address. Only a secured cluster refuses the first request. The key goes through standard input, so that no
+# list of processes shows it.
+get_metrics() {
+    get 20 "$1/metrics" && return
+    [ -e /secret/metrics.key ] || return 1
+    echo "Authorization: Bearer $(cat /secret/metrics.key)" |
+        curl --silent --fail --noproxy '*' --max-time 20 --cacert /secret/ca.pem --header @- "https://$1/metrics"
+}
+
 # Prints the number of a broker's replicas. Fails for a broker that isn't ready, because it may not have opened them.
 count_replicas() {
     get 5 "$1/readyz" >/dev/null || return 1
-    metrics=$(get 20 "$1/metrics") || return 1
+    # Without this, a refused key would look like a removed node, and let the upgrade pass.
+    metrics=$(get_metrics "$1") || return 2
     echo "$metrics" | awk '/^quorate_raft_replicas[{]/ { sum += $NF; found = 1 } END { if (!found) exit 1; print sum }'
 }
 
@@ -27,7 +37,12 @@ check_brokers() {
     has_replicas=false
     unknown=
     for address in $1; do
-        if ! count=$(count_replicas "$address"); then
+        code=0
+        count=$(count_replicas "$address") || code=$?
+        if [ "$code" = 2 ]; then
+            echo "error: the upgrade would remove $address, which is ready, but doesn't show its metrics" >&2
+            has_replicas=true
+        elif [ "$code" != 0 ]; then
             unknown="$unknown $address"
         elif [ "$count" != 0 ]; then
             echo "error: the upgrade would remove $address, which still holds replicas: $count" >&2

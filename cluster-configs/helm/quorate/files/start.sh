@@ -3,7 +3,11 @@
 set -eu
 number=${POD_NAME##*-}
 set -- --host "$POD_NAME.$DOMAIN" --set cluster.replace_lost_disk=true \
-    --set "cluster.admin_key_file=${QUORATE_KEY_FILE:-}" --set cluster.ca_file=/secret/ca.pem
+    --set "cluster.admin_key_file=${QUORATE_KEY_FILE:-}" --set cluster.ca_file=/ca/ca.pem
+# An upgrade can be taken back to the image of 0.5.0, which refuses these settings.
+if quorate server template | grep -w insecure >/dev/null; then
+    set -- "$@" --set "cluster.insecure=$INSECURE" --set "tls.names=$TLS_NAMES"
+fi
 if [ -n "${KAFKA_ADDRESS:-}" ]; then
     address=$(echo "$KAFKA_ADDRESS" | sed "s/{n}/$number/g")
     set -- "$@" --set listen.kafka=0.0.0.0:9092 --set "node.kafka_address=$address"
@@ -18,7 +22,13 @@ fi
 if [ "$number" -le "$FOUNDERS" ]; then
     exec quorate server "$@" --set "node.id=$number" --set "cluster.voters=$VOTERS"
 fi
-if [ -e "/secret/invitation-$number" ]; then
-    set -- "$@" --set "cluster.invitation_file=/secret/invitation-$number"
+
+# A new node shows the administrator's key only to a cluster that it can verify.
+if [ -n "${QUORATE_KEY_FILE:-}" ] && [ ! -e "$QUORATE_NODE_DATA_DIR" ]; then
+    trap 'exit 0' TERM
+    until [ -e /ca/ca.pem ]; do
+        echo "waiting until the first pod has published the cluster's CA certificate" >&2
+        sleep 5
+    done
 fi
 exec quorate server "$@" --join "$PEERS"

@@ -60,3 +60,47 @@ serviceAccount: {{ quote . }}
 {{- $mirror := .Values.mirror | default dict }}
 {{- if .Values.backup.restoreFrom }}backup.restoreFrom{{ else if and $mirror.from (not $mirror.applyDeclared) }}mirror.from{{ end }}
 {{- end }}
+
+{{/* Name of the Secret with the administrator's key; empty for an open release. */}}
+{{- define "quorate.adminSecret" -}}
+{{- if .Values.secret }}{{ .Values.secret }}{{ else if not .Values.insecure }}{{ .Release.Name }}-admin{{ end }}
+{{- end }}
+
+{{/* The names under which pods reach a Service, separated by commas. Takes (list $ service). */}}
+{{- define "quorate.serviceNames" -}}
+{{- $chart := first . }}
+{{- $qualified := printf "%s.%s" (last .) $chart.Release.Namespace -}}
+{{ last . }},{{ $qualified }},{{ $qualified }}.svc,{{ $qualified }}.svc.{{ $chart.Values.clusterDomain }}
+{{- end }}
+
+{{/* A name in the certificate of every broker. A certificate of the operator's own is shared by all pods. */}}
+{{- define "quorate.serverName" -}}
+{{- if get .Values.settings "tls.certificate_file" }}{{ .Release.Name }}-1.{{ include "quorate.domain" . }}{{ else }}nodes.quorate.internal{{ end }}
+{{- end }}
+
+{{/* The environment variables of a client that mounts "quorate.clientVolume" at /secret. Takes the key's file. */}}
+{{- define "quorate.clientEnv" -}}
+- { name: QUORATE_KEY_FILE, value: /secret/{{ . }} }
+- { name: QUORATE_CA_FILE, value: /secret/ca.pem }
+{{- end }}
+
+{{/* A volume with ca.pem and one key. Its pod starts once both are published. Takes (list $ "backup.key"). */}}
+{{- define "quorate.clientVolume" -}}
+{{- $chart := first . }}
+{{- $secret := eq (last .) "admin.key" | ternary (include "quorate.adminSecret" $chart) (printf "%s-credentials" $chart.Release.Name) -}}
+- name: secret
+  projected:
+    sources:
+      - configMap: { name: {{ $chart.Release.Name }}-ca, items: [{ key: ca.pem, path: ca.pem }] }
+      - secret: { name: {{ quote $secret }}, items: [{ key: {{ last . }}, path: {{ last . }} }] }
+{{- end }}
+
+{{/* The environment variables with which commands in a broker's pod reach the cluster. */}}
+{{- define "quorate.brokerClientEnv" -}}
+- { name: QUORATE_SERVER, value: "127.0.0.1:50051" }
+{{- if include "quorate.adminSecret" . }}
+- { name: QUORATE_KEY_FILE, value: /secret/admin.key }
+- { name: QUORATE_CA_FILE, value: /data/ca.pem }
+- { name: QUORATE_SERVER_NAME, value: {{ include "quorate.serverName" . | quote }} }
+{{- end }}
+{{- end }}

@@ -1,6 +1,7 @@
 {{/* The pod of a backup or restore. Takes (list $ name keyFile script variables). */}}
 {{- define "quorate.copyPod" -}}
 {{- $chart := first . }}
+{{- $isSecured := include "quorate.adminSecret" $chart }}
 {{- $key := index . 2 -}}
 metadata:
   labels: {{ include "quorate.accountLabels" (list $chart (index . 1)) }}
@@ -21,27 +22,23 @@ spec:
         - { name: {{ $name }}, value: {{ toString $value | replace "$" "$$" | quote }} }
         {{- end }}
         - { name: QUORATE_SERVER, value: {{ include "quorate.addresses" (list $chart $chart.Values.founders 50051) | quote }} }
-        {{- if $chart.Values.secret }}
-        - { name: QUORATE_KEY_FILE, value: /secret/{{ $key }} }
-        - { name: QUORATE_CA_FILE, value: /secret/ca.pem }
+        {{- if $isSecured }}
+        {{- include "quorate.clientEnv" $key | nindent 8 }}
         {{- end }}
         {{- if $chart.Values.backup.encryptionSecret }}
         - { name: MASTER_KEY_FILE, value: /encryption/master.key }
         {{- end }}
-  {{- if or $chart.Values.secret $chart.Values.backup.encryptionSecret }}
+  {{- if or $isSecured $chart.Values.backup.encryptionSecret }}
       volumeMounts:
-        {{- if $chart.Values.secret }}
+        {{- if $isSecured }}
         - { name: secret, mountPath: /secret }
         {{- end }}
         {{- if $chart.Values.backup.encryptionSecret }}
         - { name: encryption, mountPath: /encryption }
         {{- end }}
   volumes:
-    {{- with $chart.Values.secret }}
-    - name: secret
-      secret:
-        secretName: {{ quote . }}
-        items: [{ key: {{ $key }}, path: {{ $key }} }, { key: ca.pem, path: ca.pem }]
+    {{- if $isSecured }}
+    {{- include "quorate.clientVolume" (list $chart $key) | nindent 4 }}
     {{- end }}
     {{- with $chart.Values.backup.encryptionSecret }}
     - { name: encryption, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
@@ -54,6 +51,11 @@ spec:
 {{- fail "backup.restoreFrom: leave backup.location empty until the restore has ended" }}
 {{- else if $backup.location }}
 {{- $variables := dict "LOCATION" $backup.location "KEEP" $backup.keep "ALERT_AFTER" ($backup.alertAfter | default "25h") }}
+{{- if $backup.acceptExposure }}
+{{- $_ := set $variables "ACCEPT_EXPOSURE" "true" }}
+{{- else if and .Values.encryptionSecret (not $backup.encryptionSecret) }}
+{{- fail "backup.encryptionSecret: the backups of encrypted volumes need a key too, and a new backup.location; or set backup.acceptExposure" }}
+{{- end }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:

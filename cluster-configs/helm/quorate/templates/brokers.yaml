@@ -1,4 +1,5 @@
 {{- $labels := include "quorate.labels" (list . "broker") }}
+{{- $isSecured := include "quorate.adminSecret" . }}
 {{- $peers := include "quorate.addresses" (list . .Values.founders 50052) }}
 {{- if lt (int .Values.replicas) (int .Values.founders) }}
 {{- fail (printf "replicas: %v is less than founders (%v)" .Values.replicas .Values.founders) }}
@@ -33,6 +34,11 @@
 {{- if and .Values.holdUpgrade (hasKey .Values.settings "cluster.hold_upgrade") }}
 {{- fail "holdUpgrade: remove cluster.hold_upgrade from settings" }}
 {{- end }}
+{{- if hasKey .Values.settings "cluster.insecure" }}
+{{- fail "insecure: use this value instead of cluster.insecure in settings" }}
+{{- end }}
+{{- /* Loopback is for `kubectl port-forward`. */}}
+{{- $names := list (include "quorate.serviceNames" (list . .Release.Name)) (include "quorate.serviceNames" (list . (printf "%s-nodes" .Release.Name))) "localhost,127.0.0.1" (get .Values.settings "tls.names") }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -40,6 +46,7 @@ metadata:
   labels: {{ $labels }}
 data:
   start.sh: {{ .Files.Get "files/start.sh" | quote }}
+  credentials.sh: {{ .Files.Get "files/credentials.sh" | quote }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -73,9 +80,11 @@ spec:
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: { matchLabels: {{ $labels }} }
-      {{- if $zoneFrom }}
-      # A container of its own, so that the broker gets no token for the Kubernetes API.
+      {{- if or $zoneFrom $isSecured }}
+      # Containers of their own, so that the broker gets no token for the Kubernetes API.
       initContainers:
+      {{- end }}
+      {{- if $zoneFrom }}
         - name: zone
           {{- include "quorate.container" . | nindent 10 }}
           command: [sh, -c, {{ .Files.Get "files/zone.sh" | replace "$" "$$" | quote }}]
@@ -94,6 +103,26 @@ spec:
             - { name: kubernetes, mountPath: /kubernetes }
             {{- end }}
       {{- end }}
+      {{- if $isSecured }}
+        - name: credentials
+          {{- include "quorate.container" . | nindent 10 }}
+          # A sidecar, which runs for as long as the broker does.
+          restartPolicy: Always
+          command: [sh, /config/credentials.sh]
+          resources: { requests: { cpu: 10m }, limits: { memory: 128Mi } }
+          env:
+            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: RELEASE, value: {{ quote .Release.Name }} }
+            - { name: NAMESPACE, value: {{ quote .Release.Namespace }} }
+            {{- include "quorate.brokerClientEnv" . | nindent 12 }}
+          volumeMounts:
+            - { name: data, mountPath: /data }
+            - { name: config, mountPath: /config }
+            - { name: secret, mountPath: /secret }
+            - { name: ca, mountPath: /ca }
+            - { name: credentials, mountPath: /credentials }
+            - { name: token, mountPath: /token }
+      {{- end }}
       containers:
         - name: broker
           {{- include "quorate.container" . | nindent 10 }}
@@ -111,7 +140,9 @@ spec:
             - { name: PEERS, value: {{ quote $peers }} }
             - name: VOTERS
               value: "{{ range $index, $peer := splitList "," $peers }}{{ if $index }},{{ end }}{{ add1 $index }}={{ $peer }}{{ end }}"
-            - { name: QUORATE_SERVER, value: "127.0.0.1:50051" }
+            - { name: INSECURE, value: {{ .Values.insecure | default false | quote }} }
+            - { name: TLS_NAMES, value: {{ compact $names | join "," | quote }} }
+            {{- include "quorate.brokerClientEnv" . | nindent 12 }}
             {{- if .Values.holdUpgrade }}
             - { name: HOLD_UPGRADE, value: "true" }
             {{- end }}
@@ -120,9 +151,6 @@ spec:
             {{- end }}
             {{- with $kafka.address }}
             - { name: KAFKA_ADDRESS, value: {{ quote . }} }
-            {{- end }}
-            {{- if .Values.secret }}
-            - { name: QUORATE_KEY_FILE, value: /secret/admin.key }
             {{- end }}
             {{- if .Values.encryptionSecret }}
             - { name: QUORATE_STORAGE_KEY_FILE, value: /encryption/master.key }
@@ -137,7 +165,7 @@ spec:
             {{- if $tier.encryptionSecret }}
             {{- $_ := set $defaults "tier.key_file" "/tier-encryption/master.key" }}
             {{- end }}
-            {{- range $key, $value := mergeOverwrite $defaults .Values.settings }}
+            {{- range $key, $value := mergeOverwrite $defaults (omit .Values.settings "tls.names") }}
             - name: {{ printf "QUORATE_%s" $key | upper | replace "." "_" | quote }}
               value: {{ kindIs "string" $value | ternary $value (toJson $value) | replace "$" "$$" | quote }}
             {{- end }}
@@ -170,8 +198,9 @@ spec:
             {{- if $blobs.claim }}
             - { name: blobs, mountPath: /blobs }
             {{- end }}
-            {{- if .Values.secret }}
+            {{- if $isSecured }}
             - { name: secret, mountPath: /secret }
+            - { name: ca, mountPath: /ca }
             {{- end }}
             {{- if .Values.encryptionSecret }}
             - { name: encryption, mountPath: /encryption }
@@ -190,8 +219,11 @@ spec:
         {{- with $blobs.claim }}
         - { name: blobs, persistentVolumeClaim: { claimName: {{ quote . }} } }
         {{- end }}
-        {{- with .Values.secret }}
-        - { name: secret, secret: { secretName: {{ quote . }} } }
+        {{- if $isSecured }}
+        - { name: secret, secret: { secretName: {{ include "quorate.adminSecret" . | quote }} } }
+        - { name: ca, configMap: { name: {{ .Release.Name }}-ca } }
+        - { name: credentials, secret: { secretName: {{ .Release.Name }}-credentials } }
+        - { name: token, secret: { secretName: {{ .Release.Name }}-credentials-token } }
         {{- end }}
         {{- with .Values.encryptionSecret }}
         - { name: encryption, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }

@@ -1,4 +1,5 @@
 {{- if and .Values.declared (not (include "quorate.declaredPostponedBy" .)) }}
+{{- $isSecured := include "quorate.adminSecret" . }}
 {{- $labels := include "quorate.labels" (list . "apply") }}
 apiVersion: v1
 kind: ConfigMap
@@ -29,21 +30,17 @@ spec:
           command: [quorate, apply, -f, /declared/resources.toml, --timeout, 2m]
           env:
             - { name: QUORATE_SERVER, value: {{ include "quorate.addresses" (list . .Values.founders 50051) | quote }} }
-            {{- if .Values.secret }}
-            - { name: QUORATE_KEY_FILE, value: /secret/admin.key }
-            - { name: QUORATE_CA_FILE, value: /secret/ca.pem }
+            {{- if $isSecured }}
+            {{- include "quorate.clientEnv" "declared.key" | nindent 12 }}
             {{- end }}
           volumeMounts:
             - { name: declared, mountPath: /declared }
-            {{- if .Values.secret }}
+            {{- if $isSecured }}
             - { name: secret, mountPath: /secret }
             {{- end }}
       volumes:
         - { name: declared, configMap: { name: {{ .Release.Name }}-declared } }
-        {{- with .Values.secret }}
-        - name: secret
-          secret:
-            secretName: {{ quote . }}
-            items: [{ key: admin.key, path: admin.key }, { key: ca.pem, path: ca.pem }]
+        {{- if $isSecured }}
+        {{- include "quorate.clientVolume" (list . "declared.key") | nindent 8 }}
         {{- end }}
 {{- end }}

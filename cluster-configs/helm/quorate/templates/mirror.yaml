@@ -9,6 +9,7 @@
 {{- if and $mirror.serverName (not $mirror.secret) }}
 {{- fail "mirror.serverName: it needs the source's ca.pem in mirror.secret" }}
 {{- end }}
+{{- $isSecured := include "quorate.adminSecret" . }}
 {{- $labels := include "quorate.labels" (list . "mirror") }}
 apiVersion: apps/v1
 kind: Deployment
@@ -42,6 +43,9 @@ spec:
             {{- if $mirror.acceptGap }}
             - --accept-gap
             {{- end }}
+            {{- if $mirror.acceptExposure }}
+            - --accept-exposure
+            {{- end }}
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
             requests: { cpu: {{ $mirror.cpu | default "250m" | quote }} }
@@ -56,16 +60,15 @@ spec:
             - { name: SOURCE_SERVER_NAME, value: {{ quote . }} }
             {{- end }}
             - { name: QUORATE_SERVER, value: {{ include "quorate.addresses" (list . .Values.founders 50051) | quote }} }
-            {{- if .Values.secret }}
-            - { name: QUORATE_KEY_FILE, value: /secret/admin.key }
-            - { name: QUORATE_CA_FILE, value: /secret/ca.pem }
+            {{- if $isSecured }}
+            {{- include "quorate.clientEnv" "admin.key" | nindent 12 }}
             {{- end }}
           volumeMounts:
             - { name: contexts, mountPath: /contexts }
             {{- if $mirror.secret }}
             - { name: source, mountPath: /source }
             {{- end }}
-            {{- if .Values.secret }}
+            {{- if $isSecured }}
             - { name: secret, mountPath: /secret }
             {{- end }}
       volumes:
@@ -76,10 +79,7 @@ spec:
             secretName: {{ quote . }}
             items: [{ key: mirror.key, path: mirror.key }, { key: ca.pem, path: ca.pem }]
         {{- end }}
-        {{- with .Values.secret }}
-        - name: secret
-          secret:
-            secretName: {{ quote . }}
-            items: [{ key: admin.key, path: admin.key }, { key: ca.pem, path: ca.pem }]
+        {{- if $isSecured }}
+        {{- include "quorate.clientVolume" (list . "admin.key") | nindent 8 }}
         {{- end }}
 {{- end }}

@@ -9,7 +9,16 @@ spec:
   jobLabel: app.kubernetes.io/name
   selector:
     matchLabels: {{ include "quorate.labels" (list . "broker") }}
-  endpoints: [{ port: metrics, interval: 15s }]
+  endpoints:
+    - port: metrics
+      interval: 15s
+      {{- if include "quorate.adminSecret" . }}
+      scheme: https
+      tlsConfig:
+        ca: { configMap: { name: {{ .Release.Name }}-ca, key: ca.pem } }
+        serverName: {{ include "quorate.serverName" . | quote }}
+      authorization: { credentials: { name: {{ .Release.Name }}-credentials, key: metrics.key } }
+      {{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule

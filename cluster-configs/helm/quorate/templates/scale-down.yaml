@@ -31,4 +31,12 @@ spec:
             - { name: DEPARTING, value: {{ slice $addresses (int .Values.replicas) | join " " | quote }} }
             - { name: REMAINING, value: {{ first $addresses | quote }} }
             - { name: WAIT_SECONDS, value: "60" }
+          volumeMounts: [{ name: secret, mountPath: /secret }]
+      volumes:
+        - name: secret
+          projected:
+            # An open release has neither, and nor has one that an older chart has installed.
+            sources:
+              - configMap: { name: {{ .Release.Name }}-ca, optional: true }
+              - secret: { name: {{ .Release.Name }}-credentials, optional: true, items: [{ key: metrics.key, path: metrics.key }] }
 {{- end }}

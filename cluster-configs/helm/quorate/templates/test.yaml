@@ -21,10 +21,9 @@ spec:
           test "$(quorate read "$topic" --from earliest --exit -o raw)" = hello
       env:
         - { name: QUORATE_SERVER, value: {{ include "quorate.addresses" (list . .Values.replicas 50051) | quote }} }
-  {{- with .Values.secret }}
-        - { name: QUORATE_KEY_FILE, value: /secret/admin.key }
-        - { name: QUORATE_CA_FILE, value: /secret/ca.pem }
+  {{- if include "quorate.adminSecret" . }}
+        {{- include "quorate.clientEnv" "test.key" | nindent 8 }}
       volumeMounts: [{ name: secret, mountPath: /secret }]
   volumes:
-    - { name: secret, secret: { secretName: {{ quote . }} } }
+    {{- include "quorate.clientVolume" (list . "test.key") | nindent 4 }}
   {{- end }}
