@@ -145,3 +145,95 @@ fn teams_are_isolated_in_transaction_ids_source_attributes_keys_and_quotas() {
     assert!(events.contains("transactions.discard") && !events.contains(&pasted), "{events}");
     assert!(!fs::read_to_string(&teams.0.node(1).log).unwrap().contains(&pasted));
 }
+
+/// Team a has a viewer `a.screen`. The word `classified` is in a message and in everything that may quote one.
+fn with_viewer() -> (Teams, String) {
+    let teams = Teams::start(1);
+    let endpoint = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/?token=classified", endpoint.local_addr().unwrap());
+    for line in [
+        &format!("access key create a.screen --role viewer --on a.* --file {}", teams.file("a.screen")),
+        "topic create a.orders",
+        "subscription create a.billing --topic a.orders",
+        &format!("subscription create a.hook --topic a.orders --paused --push {url}"),
+        "schedule create a.yearly --topic a.orders --cron @yearly --data classified --key classified",
+        "pub a.orders classified -k classified -H note=classified",
+        "sub a.billing --count 1 --nack classified",
+    ] {
+        teams.by("a.lead", line).ok();
+    }
+    for line in ["topic create b.orders", "subscription create b.billing --topic b.orders", "pub b.orders waiting"] {
+        teams.by("b.lead", line).ok();
+    }
+    let message = teams.by("a.lead", "read a.orders --exit -o json").ok().object();
+    (teams, message["message_id"].as_str().unwrap().to_owned())
+}
+
+#[test]
+fn a_viewer_sees_its_resources_but_no_content_of_a_message() {
+    let (teams, id) = with_viewer();
+    let status = format!("message status {id} --subscription a.billing -o json");
+    assert_eq!(teams.by("a.lead", &status).ok().object()["last_error"], "classified");
+
+    for (line, expected) in [
+        ("topic ls", "a.orders"),
+        ("topic get a.orders -o json", "a.orders"),
+        ("subscription ls", "a.billing"),
+        ("subscription get a.billing -o json", r#""backlog_messages":1"#),
+        ("subscription get a.hook -o json", "?hidden"),
+        ("schedule get a.yearly -o json", "@yearly"),
+        ("schedule ls -o json", "a.yearly"),
+        (&status, "attempts"),
+    ] {
+        let shown = teams.by("a.screen", line).ok().text();
+        assert!(shown.contains(expected) && !shown.contains("classified") && !shown.contains("b.orders"), "{shown}");
+    }
+    for line in [
+        "read a.orders --exit",
+        "sub a.billing --count 1",
+        &format!("message get {id}"),
+        &format!("trace {id}"),
+        "topic get b.orders",
+        "cluster status",
+    ] {
+        teams.by("a.screen", line).fails(1, &["PERMISSION_DENIED"]);
+    }
+}
+
+#[test]
+fn a_viewer_of_the_whole_cluster_sees_its_nodes_and_changes_nothing() {
+    let (teams, id) = with_viewer();
+    teams.by("admin", "access grant key:a.screen viewer --on *").ok();
+    teams.by("a.screen", "cluster status").ok();
+
+    for line in [
+        "read a.orders --exit",
+        &format!("backup create {}", teams.file("backup")),
+        "pub a.orders more",
+        "topic create a.more",
+        "topic delete a.orders --yes",
+        "subscription pause a.billing",
+        "subscription seek a.billing --to earliest",
+        &format!("message cancel {id} --subscription a.billing"),
+        "schedule run a.yearly",
+        "schedule resume a.yearly --catch-up",
+        "access grant key:b.lead viewer --on a.*",
+        "cluster erase",
+    ] {
+        teams.by("a.screen", line).fails(1, &["PERMISSION_DENIED"]);
+    }
+}
+
+#[test]
+fn diagnose_gives_a_team_its_own_findings_without_a_refused_request() {
+    let (teams, _) = with_viewer();
+    for key in ["a.lead", "a.screen"] {
+        let found = teams.by(key, "diagnose backlog --stuck-after 0s").fails(10, &[]).text();
+        assert!(
+            found.contains("a.billing") && !found.contains("b.billing") && !found.contains("classified"),
+            "{found}"
+        );
+    }
+    let report = teams.by("admin", "access report").ok().text();
+    assert!(!report.contains("cluster.get"), "{report}");
+}

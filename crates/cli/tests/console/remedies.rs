@@ -119,7 +119,7 @@ fn a_caller_without_the_role_gets_the_remedy_as_text() {
     cluster.line("subscription create workers --topic orders").ok();
     cluster.line("subscription pause workers").ok();
     cluster.line("pub orders first").ok();
-    let browser = open_as(&cluster, "watcher", "operator", "*", "");
+    let browser = open_as(&cluster, "watcher", "viewer", "*", "");
     report_at_once(&browser);
     browser.wait_for("quorate subscription resume workers");
     browser.wait_for_buttons(FINDINGS, &[]);

@@ -2,7 +2,8 @@
 //!
 //! The nodes gather the facts about the present state and apply the rules to them, as they do for the console. This
 //! command itself applies the rules that count events, because it knows the period of `--watch`. It applies the other
-//! rules only to subjects about which the nodes couldn't report.
+//! rules only to subjects about which the nodes couldn't report. A caller who may not see the nodes gets just their
+//! findings about its own topics and subscriptions.
 
 mod observation;
 mod owners;
@@ -27,6 +28,7 @@ use std::time::Duration;
 /// Find the causes of problems, each with its remedy; exit code 10 if there is one
 ///
 /// Watches all nodes for a moment. If the named symptom doesn't show then, examines the time since the nodes started.
+/// A team's key gets the findings about its own topics and subscriptions.
 #[derive(Debug, Args)]
 pub(crate) struct Diagnose {
     /// The symptom to explain [default: all but start]
@@ -102,7 +104,7 @@ impl Symptom {
                 || (self == Self::Transactions && it.kind == Rule::KafkaTransactionOpen.info().kind)
         };
         let of_nodes = observation.of_nodes.iter().flat_map(|it| &it.findings).filter(is_about);
-        let of_nodes = of_nodes.filter(|it| !counts_events(&it.kind)).cloned();
+        let of_nodes = of_nodes.filter(|it| !(observation.has_samples() && counts_events(&it.kind))).cloned();
         let of_nodes =
             of_nodes.map(|it| Finding { symptom: self, kind: Some(it.kind), cause: it.cause, remedy: it.remedy });
         own.into_iter().map(|it| self.finding(it)).chain(of_nodes).collect()

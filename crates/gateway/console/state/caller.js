@@ -8,6 +8,7 @@ const PERMISSIONS = {
   publisher: /^topics\.(get|publish)$/,
   reader: /^topics\.(get|read)$/,
   subscriber: /^subscriptions\.(get|consume)$/,
+  viewer: /^(cluster|topics|subscriptions)\.get$/,
   owner: /^(topics\.|subscriptions\.|access\.grant$)/,
   operator: /^(cluster\.(get|operate)|topics\.get|subscriptions\.get)$/,
   auditor: /^(audit\.read|access\.get)$/,

@@ -91,12 +91,13 @@ impl Resource {
         matches!(self.kind, Kind::Topic | Kind::Schema)
     }
 
-    fn roles(&self) -> [(&'static str, Role); 3] {
+    fn roles(&self) -> [(&'static str, Role); 4] {
         let subscriber = if self.is_like_topic() { Role::Reader } else { Role::Subscriber };
         [
             ("roles/pubsub.publisher", Role::Publisher),
             ("roles/pubsub.subscriber", subscriber),
             ("roles/pubsub.admin", Role::Owner),
+            ("roles/pubsub.viewer", Role::Viewer),
         ]
     }
 

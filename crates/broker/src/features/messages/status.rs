@@ -174,7 +174,7 @@ impl Session {
     /// Like [`Session::statuses`], with the leader's whole response.
     pub(super) async fn fetch_statuses(
         &self,
-        StatusQuery { partition, subscription, messages, .. }: &StatusQuery,
+        StatusQuery { partition, subscription, messages, is_own_task }: &StatusQuery,
         first: LeaderAction,
         deadline: Deadline,
     ) -> Result<FetchStatusesResponse, ApiError> {
@@ -202,6 +202,16 @@ impl Session {
             }
         };
         let unanswered = if cancel { Executed::Maybe } else { Executed::No };
-        Box::pin(self.cluster.ask_leader(partition, Routing::Forward, deadline, unanswered, ask)).await
+        let mut response =
+            Box::pin(self.cluster.ask_leader(partition, Routing::Forward, deadline, unanswered, ask)).await?;
+
+        // A handler's error may quote the message.
+        let knows_content = *is_own_task
+            || self.may(Permission::SubscriptionsConsume, subscription.name.as_str())
+            || self.may(Permission::TopicsRead, partition.topic.as_str());
+        if !knows_content {
+            response.statuses.iter_mut().for_each(|status| status.last_error.clear());
+        }
+        Ok(response)
     }
 }

@@ -6,6 +6,7 @@ use quorate_client::{
     Cause, Client, ClientError, ClusterStatus, Diagnosis, FindingSubject, NodeId, NodeMetrics, NodeStatus,
     PendingTransaction, Reason, Subscription, Topic,
 };
+use quorate_model::access::{AccessMode, Permission, Role};
 use quorate_model::diagnosis::{self, Facts, MetricsSample, NodeFacts, PendingFacts, Rule, Subject, SubscriptionFacts};
 use quorate_model::meta::kafka_settings::KafkaSettings;
 use quorate_model::partition::subscription::deliver::DeliveryLimit;
@@ -19,6 +20,9 @@ const CONCURRENT_REQUESTS: usize = 32;
 /// Timeout for the findings of the nodes.
 const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Timeout for the caller's grants.
+const IDENTITY_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The highest `stuck_after` that nodes accept.
 const STUCK_AFTER_MAX: Duration = Duration::from_hours(7 * 24);
 
@@ -29,7 +33,8 @@ pub(super) struct Observation {
     pub(super) facts: Facts,
     /// The findings that the nodes report. It is `None` if the request has failed.
     pub(super) of_nodes: Option<Diagnosis>,
-    status: ClusterStatus,
+    /// `None`: the caller may not see the nodes.
+    status: Option<ClusterStatus>,
     settings: BTreeMap<NodeId, BTreeMap<String, String>>,
     /// The topics with several partitions, in the second sample.
     topics: Vec<Topic>,
@@ -39,6 +44,24 @@ pub(super) struct Observation {
 
 impl Observation {
     pub(super) async fn collect(client: &Client, watch: Duration, stuck_after: Duration) -> Result<Self, Failure> {
+        if sees_nodes(client).await {
+            return Self::sample(client, watch, stuck_after).await;
+        }
+        let of_nodes = client.cluster().diagnose(stuck_after.min(STUCK_AFTER_MAX)).await?;
+        let mut unknown = Vec::from_iter(of_nodes.missing_nodes.iter().map(|node| format!("node {node}")));
+        let subscriptions = unreported_subscriptions(client, Some(&of_nodes), &mut unknown).await;
+        let subscriptions = subscriptions.iter().map(subscription_facts).collect();
+        let facts = Facts { subscriptions, stuck_after, ..Facts::default() };
+        let of_nodes = Some(of_nodes);
+        Ok(Self { facts, of_nodes, status: None, settings: BTreeMap::new(), topics: Vec::new(), unknown })
+    }
+
+    /// Whether the facts have samples of the nodes' metrics, from which this command counts events itself.
+    pub(super) fn has_samples(&self) -> bool {
+        self.status.is_some()
+    }
+
+    async fn sample(client: &Client, watch: Duration, stuck_after: Duration) -> Result<Self, Failure> {
         let cluster = client.cluster();
         let topics = client.topics();
         let status = cluster.status().await.map_err(status_failure)?;
@@ -86,7 +109,7 @@ impl Observation {
             ..Facts::default()
         };
         let settings = later.into_iter().map(|(id, now)| (id, now.settings)).collect();
-        Ok(Self { facts, of_nodes, status, settings, topics, unknown })
+        Ok(Self { facts, of_nodes, status: Some(status), settings, topics, unknown })
     }
 
     /// Whether a finding that this command has derived from its own facts may be missing from the nodes' findings, and
@@ -114,24 +137,36 @@ impl Observation {
     /// Builds the support bundle from names and numbers only: filters, labels and transaction ids may contain users'
     /// data.
     pub(super) fn bundle(&self) -> Value {
-        let nodes = self.status.nodes.iter().map(|it| {
+        let nodes = self.status.iter().flat_map(|status| &status.nodes).map(|it| {
             let metrics = self.facts.metrics.get(&it.node_id).map(diagnosis::NodeMetrics::values);
             json!({
                 "node_id": it.node_id, "address": it.address, "answers": it.answers, "replicas": it.replicas, "leads": it.leads,
                 "settings": self.settings.get(&it.node_id), "metrics": metrics,
             })
         });
-        let impaired = self.status.conditions.iter().map(|it| {
+        let impaired = self.status.iter().flat_map(|status| &status.conditions).map(|it| {
             json!({ "topic": it.topic, "partition": it.partition, "replicas": it.replicas, "leader": it.leader, "lagging": it.lagging })
         });
+        let cluster = self.status.as_ref().map(|status| &status.cluster);
         json!({
-            "version": env!("CARGO_PKG_VERSION"), "cluster": self.status.cluster, "unknown": self.unknown,
+            "version": env!("CARGO_PKG_VERSION"), "cluster": cluster, "unknown": self.unknown,
             "nodes": Value::from_iter(nodes), "impaired_partitions": Value::from_iter(impaired),
         })
     }
 }
 
-/// The failure of the first request. If no node answers, its advice names the command that works without one.
+/// Whether the caller may read the nodes' status and metrics. Trying would count as a refusal in the access report. If
+/// the cluster is too broken to answer, the request for its status tells more.
+async fn sees_nodes(client: &Client) -> bool {
+    let Ok(Ok(identity)) = tokio::time::timeout(IDENTITY_TIMEOUT, client.access().who_am_i()).await else {
+        return true;
+    };
+    let permits = |role: Role| role.permits(Permission::ClusterGet);
+    identity.mode != Some(AccessMode::Closed)
+        || identity.grants.iter().any(|grant| grant.pattern == "*" && grant.role.parse().is_ok_and(permits))
+}
+
+/// The failure of the request for the status. If no node answers, its advice names the command that needs none.
 fn status_failure(error: ClientError) -> Failure {
     match error.cause() {
         Cause::Unreachable => Failure::from(error)
