@@ -93,7 +93,7 @@ def test_a_backup_waits_for_an_open_transaction(cluster, kafka, tmp_path):
     # A backup finds the end of each log with fewer requests, unless it waits.
     polling = export_requests(cluster) + 4 * len(cluster.json("topic", "ls")) + 2
     with ThreadPoolExecutor() as pool:
-        backup = pool.submit(cluster.run, "backup", "create", str(tmp_path))
+        backup = pool.submit(cluster.run, "backup", "create", str(tmp_path), "--accept-exposure")
         eventually(lambda: backup.done() or export_requests(cluster) >= polling)
         producer.commit_transaction(TIMEOUT)
         backup.result()
@@ -106,7 +106,7 @@ def test_salvage_leaves_out_and_reports_an_open_transaction(cluster, kafka, targ
     cluster.run("dev", "kill", "all")
     [key], backup = cluster.home.glob("*/master.key"), str(target.home / "backup")
     source = ["--from", str(key.parent / "node-1/data"), "--from-key-file", str(key)]
-    [salvaged] = cluster.json("backup", "salvage", backup, *source)
+    [salvaged] = cluster.json("backup", "salvage", backup, *source, "--accept-exposure")
     cluster.run("dev", "restart", "all")
     producer.abort_transaction(TIMEOUT)
 

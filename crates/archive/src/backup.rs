@@ -32,6 +32,8 @@ pub struct Options {
     pub with_access: bool,
     /// Includes the certificate authority, with its private key.
     pub with_ca: bool,
+    /// Writes an unencrypted backup of an encrypted cluster.
+    pub accept_exposure: bool,
     /// The age from which the cluster reports its last complete backup as late; zero: never. `None`: unchanged.
     pub alert_after: Option<Duration>,
 }
@@ -132,10 +134,11 @@ impl From<&Run> for Summary {
 /// that can't be read keeps its state of the last run, and is listed in [`Created::incomplete`].
 ///
 /// # Errors
-/// If no partition can be read, the store fails, or it holds the backup of another cluster. Earlier runs stay intact.
+/// If no partition can be read, the store fails or holds the backup of another cluster, or the cluster is encrypted and
+/// the store isn't. Earlier runs stay intact.
 pub async fn create(client: &Client, store: &Store, options: Options) -> Result<Created> {
     let source = Cluster::new(client);
-    let Options { with_access, with_ca, alert_after } = options;
+    let Options { with_access, with_ca, alert_after, .. } = options;
     let ca = if with_ca { Some(source.authority().await?) } else { None };
     let runs = Run::list(store).await?;
     let (last, damaged_runs) = newest_readable(store, &runs).await?;
@@ -144,7 +147,7 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
     let mut writer = Writer { source, store, present: &present, reusable, blobs: None };
 
     let mut partitions = BTreeMap::<GroupId, Partition>::new();
-    let (source_cut, deleted) = copy_partitions(&mut writer, last.as_ref(), with_access, &mut partitions).await?;
+    let (source_cut, deleted) = copy_partitions(&mut writer, last.as_ref(), options, &mut partitions).await?;
     let SourceCut { exported, group_offsets, cut, failures, originals, partial } = source_cut;
     let Exported { map, time_ms, hidden_secrets, .. } = exported;
     partitions.retain(|group, _| cut.contains_key(group) && !failures.contains_key(group));
@@ -195,12 +198,12 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
 async fn copy_partitions(
     writer: &mut Writer<'_>,
     last: Option<&Run>,
-    with_access: bool,
+    options: Options,
     partitions: &mut BTreeMap<GroupId, Partition>,
 ) -> Result<(SourceCut, BTreeSet<TopicId>)> {
     let mut attempt = 0;
     loop {
-        let mut taken = SourceCut::take(&writer.source, with_access, last, writer.store).await?;
+        let mut taken = SourceCut::take(&writer.source, options, last, writer.store).await?;
         if taken.exported.has_blob_store {
             writer.blobs.get_or_insert_default();
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_client::{Archive, Client};
-use quorate_model::access::PrivateKey;
+use quorate_model::access::{AccessMode, PrivateKey};
 use quorate_model::level::OLDEST_LEVEL;
 use quorate_model::meta::details::Details;
 use quorate_model::meta::import::{ImportChange, ImportCommand};
@@ -40,6 +40,8 @@ pub(crate) struct Exported {
     /// The cluster's time before the map was read.
     pub(crate) time_ms: u64,
     pub(crate) has_blob_store: bool,
+    /// Whether the cluster is encrypted, and asks the same of its backups.
+    pub(crate) requires_encryption: bool,
     /// The subscriptions whose push secrets the caller may not see.
     pub(crate) hidden_secrets: Arc<BTreeSet<String>>,
 }
@@ -145,6 +147,7 @@ impl Cluster {
             map: Arc::new(map),
             time_ms: answer.time_ms,
             has_blob_store: answer.has_blob_store.unwrap_or_default(),
+            requires_encryption: answer.requires_encryption,
             hidden_secrets,
         })
     }
@@ -177,6 +180,11 @@ impl Cluster {
         let it = self.client.access().get().await?;
         let rules = (it.keys.len() + it.grants.len() + it.quotas.len()) as u64;
         Ok(it.mode.map(|mode| AccessSummary { mode: mode.to_string(), rules, is_included: false }))
+    }
+
+    /// Whether the cluster refuses callers without a permission.
+    pub(crate) async fn is_secured(&self) -> Result<bool> {
+        Ok(self.client.access().who_am_i().await?.mode == Some(AccessMode::Closed))
     }
 
     /// Classifies the error of an operation on one partition. The inner error affects only that partition, so the

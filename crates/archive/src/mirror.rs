@@ -61,12 +61,14 @@ pub struct Options {
     /// Whether to continue when retention at the source removes messages before they are copied. The mirror then drops
     /// its copy of the partition and resumes at the source's log start.
     pub accept_gap: bool,
+    /// Whether to copy from a secured cluster into an open one.
+    pub accept_exposure: bool,
 }
 
 /// Mirrors until the future is dropped. Passes problems to `report`, again at every retry.
 ///
 /// # Errors
-/// If at the start a cluster doesn't answer or refuses the caller, or both are the same.
+/// If at the start a cluster doesn't answer or refuses the caller, both are the same, or only the source is secured.
 pub async fn run(
     source: &Client,
     target: &Client,
@@ -99,6 +101,7 @@ pub async fn run(
         page_permits: Semaphore::new(AT_ONCE),
         report: Box::new(report),
     });
+    link.check_exposure().await?;
     let mut mirror = Mirror {
         link,
         followers: BTreeMap::new(),
@@ -155,6 +158,7 @@ impl Mirror {
         let link = Arc::clone(&self.link);
         let there = link.source.export(false).await?;
         let here = link.target.export(false).await?;
+        link.check_exposure().await?;
         link.blob_stores.send_replace(BlobStores::of(&there, &here));
         let map = there.map;
         let time_ms = there.time_ms;
@@ -247,6 +251,7 @@ impl Mirror {
         if ready.is_empty() {
             return Ok(());
         }
+        self.link.check_exposure().await?;
         let target = self.link.target.map().await?.0;
         let mut prepared = Vec::new();
         let written = LastWritten { positions: &self.written, freeing_rounds: &self.freeing_rounds };

@@ -19,7 +19,6 @@ use serde::Serialize;
 use self::blobs::{BlobReport, FoundBlobs};
 use self::partition::Outcome;
 use self::restorer::Restorer;
-use crate::access::AccessSummary;
 use crate::backup::{self, Incomplete};
 use crate::cluster::{Cluster, groups};
 use crate::original::Original;
@@ -46,11 +45,10 @@ pub struct Options {
     pub with_access: bool,
     /// Also restores the certificate authority. Needs `with_access`.
     pub with_ca: bool,
-    /// Refuses the restore if it would open a closed cluster's data to everybody, lower a replication factor, restore
-    /// an incomplete partition, or leave out blobs.
+    /// Refuses the restore if it would lower a replication factor, restore an incomplete partition, or leave out blobs.
     pub strict: bool,
-    /// Pauses the schedules and push subscriptions before they can run.
-    pub paused: bool,
+    /// Restores the backup of a secured cluster into an open one.
+    pub accept_exposure: bool,
 }
 
 /// The result of [`restore`].
@@ -125,22 +123,23 @@ pub struct Damage {
     pub is_of_blob: bool,
 }
 
-/// Restores topics, and then opens the complete ones to clients. Calls `warn` with the risks before it changes
-/// anything, and with the schedules and push subscriptions that will start before it imports any message.
+/// Restores topics, and then opens the complete ones to clients, with their schedules and push subscriptions paused.
+/// Calls `warn` with the risks before it changes anything.
 ///
 /// # Errors
-/// If a name is taken, the run or its cluster map is damaged, or the cluster fails. Incomplete topics stay closed.
+/// If a name is taken, secured data would become public, the run or its cluster map is damaged, or the cluster fails.
+/// Incomplete topics stay closed.
 pub async fn restore(store: &Store, client: &Client, options: &Options, warn: impl Fn(&str)) -> Result<Restored> {
     let restorer = Restorer::new(store, Cluster::new(client), options).await?;
     let run = restorer.first_run();
     let target = &restorer.target;
     let exported = target.export(false).await?;
-    let access = target.access().await?;
 
     // These steps only read, so a refusal leaves the target unchanged.
+    restorer.check_exposure().await?;
     let (originals, skipped) = unfinished(restorer.select(&exported.map).await?, &exported.map)?;
     let blobs = restorer.find_blobs(&originals, &exported).await?;
-    let mut report = restorer.check(&originals, &exported.map, access.as_ref(), &blobs).await?;
+    let mut report = restorer.check(&originals, &exported.map, &blobs).await?;
     let ca = if options.with_ca { Some(authority::load(store, run.time_ms).await?) } else { None };
     report.warnings.iter().for_each(|warning| warn(warning));
 
@@ -151,11 +150,6 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     let map = copy_settings(target, &originals).await?;
     let copies: Vec<TopicPair<'_>> =
         originals.iter().filter_map(|original| Some((original, original.importing_in(&map)?))).collect();
-    if !options.paused
-        && let Some(warning) = risks::starting_senders(copies.iter().map(|(_, copy)| copy.id), &map)
-    {
-        warn(&warning);
-    }
     if let Some((_, copy)) = copies.first().filter(|_| options.topics.0.is_empty()) {
         report.not_restored.extend(catalog::copy_unowned(target, &*run.map(store).await?, copy.id).await?);
     }
@@ -184,14 +178,8 @@ type TopicPair<'a> = (&'a Original, &'a Arc<TopicState>);
 impl Restorer<'_> {
     /// Begins the report with the warnings and notes. Fails if the options forbid the restore, or ask for something
     /// that the run lacks.
-    async fn check(
-        &self,
-        originals: &[Original],
-        target: &ClusterMap,
-        access: Option<&AccessSummary>,
-        blobs: &FoundBlobs<'_>,
-    ) -> Result<Restored> {
-        let mut warnings = self.risks(originals, target, access);
+    async fn check(&self, originals: &[Original], target: &ClusterMap, blobs: &FoundBlobs<'_>) -> Result<Restored> {
+        let mut warnings = self.risks(originals, target);
         warnings.extend(blobs.warning.clone());
         let incomplete_partitions = self.incomplete_partitions(originals);
         if self.options.strict {
@@ -285,19 +273,18 @@ impl Restorer<'_> {
         report: &mut Restored,
     ) -> Result<()> {
         let target = &self.target;
-        let paused = self.options.paused;
         let (newest, now_ms) = target.map().await?;
         report.not_restored.extend(originals.iter().filter_map(|it| risks::dropped_schema(it, &newest)));
         report.not_restored.extend(originals.iter().filter_map(|it| risks::dropped_kept_time(it, &newest)));
 
         each(complete.iter().map(|(_, copy)| catalog::restart_clocks(target, &newest, copy, now_ms))).await?;
         each(complete.iter().map(|(_, copy)| target.fence(copy))).await?;
-        each(complete.iter().map(|(_, copy)| target.open(copy, paused))).await?;
+        each(complete.iter().map(|(_, copy)| target.open(copy, true))).await?;
 
         let opened = target.map_for_report(&newest).await;
         let unowned = copies.iter().flat_map(|(original, copy)| owners::lost(original, copy.id, &opened));
         report.not_restored.extend(risks::lost_owners(&Vec::from_iter(unowned)));
-        let senders = complete.iter().flat_map(|(_, copy)| senders::of_opened(copy.id, &newest, &opened, paused));
+        let senders = complete.iter().flat_map(|(_, copy)| senders::of_opened(copy.id, &newest, &opened, true));
         report.senders = senders.collect();
         Ok(())
     }

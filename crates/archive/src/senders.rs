@@ -1,5 +1,5 @@
-//! The *senders* of a copy: its schedules and push subscriptions. They start without any client when their topic is
-//! opened, so their work is done twice while the original still runs.
+//! The *senders* of a copy: its schedules and push subscriptions. They need no client, so a copy that runs them
+//! beside its original does their work twice.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +16,9 @@ pub struct Sender {
     pub name: String,
     /// Whether it runs.
     pub state: SenderState,
+    /// Whether its owner lacks a permission in this cluster, so that it does nothing even if it isn't paused.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_permission: bool,
 }
 
 /// The state of a [`Sender`] after its topic was opened.
@@ -24,13 +27,13 @@ pub struct Sender {
 pub enum SenderState {
     /// It runs.
     Started,
-    /// The restore or the promotion has paused it, as it was asked to.
+    /// It wasn't paused in the original, and the restore or the promotion has paused it.
     Paused,
     /// It was copied as paused, or its owner lacks a permission.
     Stopped,
 }
 
-pub(crate) fn of_topic(topic: TopicId, map: &ClusterMap) -> Vec<OwnedResource> {
+fn of_topic(topic: TopicId, map: &ClusterMap) -> Vec<OwnedResource> {
     let mut resources = map.owned_resources(Some(topic));
     resources.retain(|it| it.kind.is_sender());
     resources
@@ -50,7 +53,7 @@ pub(crate) fn of_opened(topic: TopicId, before: &ClusterMap, after: &ClusterMap,
         } else {
             SenderState::Started
         };
-        Sender { kind: it.kind, name: it.name, state }
+        Sender { kind: it.kind, name: it.name, state, lacks_permission: it.is_stopped }
     });
     senders.collect()
 }

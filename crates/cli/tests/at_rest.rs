@@ -92,7 +92,7 @@ fn published_text_and_ordering_keys_are_in_no_file_of_any_node_or_backup() {
     run(&salvage).fails(1, &["is encrypted", "--from-key-file", new]);
     run(&format!("{salvage} --from-key-file {key_file}")).ok();
     assert!(!reveals(&home.join("s")));
-    shell(&target, home, "quorate restore s --master-key-file b.key");
+    shell(&target, home, "quorate restore s --master-key-file b.key --accept-exposure");
     assert_eq!(messages(&target, "classified-topic"), published);
 }
 

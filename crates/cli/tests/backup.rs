@@ -7,6 +7,7 @@ mod authority;
 mod blobs;
 mod by_host_name;
 mod exact;
+mod exposure;
 mod gaps;
 mod google;
 mod ids;

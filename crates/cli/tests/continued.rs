@@ -15,12 +15,7 @@ use crate::teams::Teams;
 
 /// Starts a cluster whose directories and blobs are encrypted.
 fn encrypted(nodes: usize) -> Cluster {
-    let cluster = Cluster::start_with(nodes, &["--encrypted"]);
-    let key = cluster.user().home().join("blobs.key");
-    cluster.run(&["master-key", "create", key.to_str().unwrap()]).ok();
-    cluster.nodes.iter().for_each(|node| cluster.reconfigure(node.id, &[("blobs", "key_file", key.to_str())]));
-    cluster.wait_healthy();
-    cluster
+    Cluster::start_with(nodes, &["--encrypted"])
 }
 
 /// The messages that a copy must have, and the orders that it need not deliver again.
@@ -78,7 +73,8 @@ fn the_workload_continues_on_a_backup_a_mirror_and_a_salvaged_cluster() {
     salvage_data_directories(&source, &salvage);
     source.0.line(&format!("backup verify {backup}")).ok();
     // Salvage leaves out blobs. The new cluster takes them from the old one's store.
-    let blobs = [("store", crate::blobs::store(&source.0)), ("key_file", source.0.user().home().join("blobs.key"))];
+    let blobs =
+        [("store", crate::blobs::store(&source.0)), ("key_file", crate::blobs::store(&source.0).with_extension("key"))];
     salvaged.reconfigure(1, &blobs.each_ref().map(|(key, value)| ("blobs", *key, value.to_str())));
 
     for (number, (site, restore, expected)) in (1..).zip([
@@ -88,6 +84,7 @@ fn the_workload_continues_on_a_backup_a_mirror_and_a_salvaged_cluster() {
     ]) {
         println!("copy {number}");
         restore.inspect(|from| drop(site.admin(&format!("restore {from} --with-access"))));
+        site.admin("schedule resume a.tick --catch-up");
         site.check_ends();
         let history = history.continued(expected.acknowledged, expected.handled);
         site.check_store(&history);

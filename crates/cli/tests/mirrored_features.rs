@@ -37,7 +37,7 @@ fn an_encrypted_mirror_keeps_publishers_envelopes_blobs_stream_versions_and_cont
     // One stream is deleted before the mirror starts, and one after it was copied.
     let early = lead("stream delete a.accounts early -o json").object();
     copy.line(&format!("context set source {} --key-file {}", source.0.node(1).client, source.file("admin"))).ok();
-    let mirror = copy.background("mirror run --sync-every 1s --from source", "mirror.log");
+    let mirror = copy.background("mirror run --sync-every 1s --from source --accept-exposure", "mirror.log");
     wait_for_sync(&copy, "a.accounts");
     assert_eq!(copy.line("stream read a.accounts late -o json").ok().objects().len(), 2);
     let late = lead("stream delete a.accounts late -o json").object();

@@ -100,7 +100,7 @@ fn a_hold_is_refused(release: &'static str) {
 fn the_backup_is_restored(release: &'static str) {
     let mut nodes = Nodes::unpack(release);
     let mut lost = vec!["node-1", "node-2", "node-3", "tier"];
-    let mut restore = "restore backup --skip-offsets 0".to_owned();
+    let mut restore = "restore backup --skip-offsets 0 --accept-exposure -o json".to_owned();
     match release {
         // Its backups have no keys, so the new cluster stays open.
         "0.1.0-level-2" => std::fs::remove_file(nodes.path("admin.key")).expect("a key"),
@@ -119,7 +119,11 @@ fn the_backup_is_restored(release: &'static str) {
     nodes.start(&FOUNDERS);
     nodes.wait_healthy();
 
-    nodes.line(&restore).ok();
+    let restored = nodes.line(&restore).ok().object();
+    for sender in restored["senders"].as_array().into_iter().flatten().filter(|sender| sender["state"] == "paused") {
+        let command = if sender["kind"] == "schedule" { "schedule resume --catch-up" } else { "subscription resume" };
+        nodes.line(&format!("{command} {}", sender["name"].as_str().expect("a name"))).ok();
+    }
 
     nodes.wait_healthy();
     expected::compare(&nodes, Source::Backup);
@@ -141,12 +145,15 @@ fn topics_gain_the_kept_time_and_no_job_goes(release: &'static str) {
     let week = json!([{ "age": "7days" }, null]);
     assert_eq!(times("plain"), week);
     nodes.line("backup create held").ok();
+    let grant_viewer = || nodes.line("access grant key:screen viewer --on a.*");
+    grant_viewer().fails(1, &["NOT_YET_SUPPORTED"]);
     let notices = nodes.line("diagnose --watch 1s").err;
     assert!(notices.contains("topic plain keeps messages beyond 7 days"), "{notices}");
     assert!(!notices.contains("topic chosen keeps"), "{notices}");
 
     nodes.line("cluster finish-upgrade").ok();
     is_upgraded(&nodes);
+    grant_viewer().ok();
     nodes.line("restore held --topic plain --as restored").ok();
     assert_eq!(["plain", "restored"].map(times), [json!([{}, "7d"]), json!([{}, "7d"])]);
     assert_eq!(["chosen", "compacted", "a.orders"].map(times), [week, json!([{}, null]), json!([{}, null])]);

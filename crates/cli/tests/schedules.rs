@@ -211,6 +211,7 @@ fn a_restored_and_a_promoted_schedule_continue_without_a_gap_or_a_repetition() {
     mirror.line("mirror promote *").ok();
     assert_continues(&mirror);
     restored.line(&format!("restore {backup}")).ok();
+    restored.line("schedule resume tick --catch-up").ok();
     assert_continues(&restored);
 }
 

@@ -21,7 +21,7 @@ fn a_push_url_is_shown_and_exported_whole_only_for_those_who_may_change_it() {
         let copy = Cluster::start(1);
         let created = teams.by(key, &format!("backup create {backup} -o json")).ok().object();
         assert_eq!(created["hidden_secrets"].is_null(), key == "admin", "{created}");
-        let restored = copy.run(&["restore", &backup]).ok();
+        let restored = copy.run(&["restore", &backup, "--accept-exposure"]).ok();
         assert_eq!(restored.err.contains("lacks the push secret"), key != "admin", "{}", restored.err);
         assert_eq!(copy.line("subscription get a.hook -o json").ok().text().contains("t0ps3cret"), key == "admin");
     }
@@ -30,7 +30,7 @@ fn a_push_url_is_shown_and_exported_whole_only_for_those_who_may_change_it() {
     let standby = Cluster::start(1);
     for key in ["admin", "b.lead"] {
         standby.line(&format!("context set source {} --key-file {}", teams.0.servers()[0], teams.file(key))).ok();
-        let _mirror = standby.background("mirror run --from source --sync-every 1s", "mirror.log");
+        let _mirror = standby.background("mirror run --from source --sync-every 1s --accept-exposure", "mirror.log");
         let copy = eventually("the subscription is mirrored", || {
             let copy = standby.line("subscription get a.hook -o json").text();
             (copy.contains(&url) && copy.contains(r#""paused":true"#) == (key == "b.lead")).then_some(copy)
@@ -42,7 +42,7 @@ fn a_push_url_is_shown_and_exported_whole_only_for_those_who_may_change_it() {
     teams.by("a.lead", "subscription pause a.hook").ok();
     teams.by("a.lead", &format!("subscription update a.hook --push {url}")).ok();
     standby.line(&format!("context set source {} --key-file {}", teams.0.servers()[0], teams.file("admin"))).ok();
-    let _mirror = standby.background("mirror run --from source --sync-every 1s", "mirror.log");
+    let _mirror = standby.background("mirror run --from source --sync-every 1s --accept-exposure", "mirror.log");
     eventually("the copy has no secret", || {
         (!standby.line("subscription get a.hook -o json").ok().text().contains("t0ps3cret")).then_some(())
     });

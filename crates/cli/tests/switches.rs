@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::runtime::Runtime;
 
 use crate::disasters::wait_for_sync;
-use crate::support::{Cluster, Running, at_least, eventually};
+use crate::support::{Cluster, Running, at_least, eventually, shell};
 
 /// A push endpoint that remembers the planned time of each post.
 struct Webhook {
@@ -115,7 +115,7 @@ fn a_planned_switch_to_a_mirror_neither_repeats_nor_loses_an_occurrence_of_a_sch
 }
 
 #[test]
-fn restore_and_promote_list_the_schedules_and_push_subscriptions_and_can_start_them_paused() {
+fn a_restore_and_a_paused_promotion_repeat_no_work_of_their_running_original() {
     let webhook = Webhook::start();
     let original = source(&webhook);
     let promoted = Cluster::start(1);
@@ -127,8 +127,8 @@ fn restore_and_promote_list_the_schedules_and_push_subscriptions_and_can_start_t
     wait_for_sync(&promoted, "routed");
 
     let restore = format!("restore {backup} --strict");
-    for (copy, command) in [(&promoted, "mirror promote *"), (&restored, restore.as_str())] {
-        let notes = copy.line(&format!("{command} --paused")).ok().err;
+    for (copy, command) in [(&promoted, "mirror promote * --paused"), (&restored, restore.as_str())] {
+        let notes = copy.line(command).ok().err;
         assert!(notes.contains("schedule resume billing") && notes.contains("subscription resume hook"), "{notes}");
         assert!(!notes.contains("now runs here") && !notes.contains("forward"), "{notes}");
         assert_eq!(copy.line("schedule get billing -o json").ok().object()["state"], "paused");
@@ -139,15 +139,28 @@ fn restore_and_promote_list_the_schedules_and_push_subscriptions_and_can_start_t
     let expected = at_least("occurrences", count + 2, || planned(&original, "ticks"));
     assert_each_once(&expected, || webhook.times());
     assert_eq!([&promoted, &restored].map(|copy| planned(copy, "ticks")), copied);
+}
 
-    let running = Cluster::start(1);
-    let output = running.line(&format!("{restore} -o json")).ok();
-    let started = json!([
-        { "kind": "schedule", "name": "billing", "state": "started" },
-        { "kind": "push_subscription", "name": "hook", "state": "started" },
-    ]);
-    assert_eq!(output.object()["senders"], started);
-    for text in ["starts schedule billing, push subscription hook", "`quorate subscription pause hook`"] {
-        assert!(output.err.contains(text), "{}", output.err);
-    }
+#[test]
+fn the_command_that_a_restore_prints_resumes_exactly_the_running_senders_with_their_missed_occurrences() {
+    let webhook = Webhook::start();
+    let original = source(&webhook);
+    let restored = Cluster::start(1);
+    let run = |commands: &str| shell(&original, original.user().home(), commands);
+    run(&format!("quorate subscription create idle --topic ticks --paused --push {}", webhook.url));
+    run("quorate schedule create off --topic routed --every 1s --paused");
+    run("quorate schedule create yearly --topic routed --cron @yearly; quorate backup create backup");
+    let count = planned(&original, "ticks").len();
+    let missed = at_least("occurrences after the backup", count + 2, || planned(&original, "ticks"));
+    run("quorate schedule pause billing; quorate subscription pause hook");
+
+    // The user's context names the original, so the command must name the copy. It still accepts `--paused`.
+    let notes = run(&format!("quorate restore backup --paused --server {} 2>&1", restored.servers()[0]));
+    run(notes.lines().find(|line| line.starts_with("  quorate ")).unwrap());
+
+    assert_each_once(&missed, || planned(&restored, "ticks"));
+    let state = |name| restored.line(&format!("schedule get {name} -o json")).ok().object()["state"] == "paused";
+    assert_eq!(["billing", "yearly", "off"].map(state), [false, false, true]);
+    let paused = |name| restored.line(&format!("subscription get {name} -o json")).ok().object()["paused"] == true;
+    assert_eq!(["hook", "idle"].map(paused), [false, true]);
 }

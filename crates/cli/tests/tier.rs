@@ -88,7 +88,8 @@ fn backups_and_salvage_carry_an_encrypted_tier_without_its_aborted_records() {
     let kafka = Kafka::new(&source, None);
     let store = store(&source);
     let run = |commands: &str| shell(&source, home, commands);
-    run("quorate topic create log --local-retention 0s; quorate pub log Zq7-secret; quorate backup create b");
+    run("quorate topic create log --local-retention 0s; quorate pub log Zq7-secret");
+    run("quorate backup create b --accept-exposure");
     for (value, commits) in [("committed", true), ("aborted", false)] {
         let transaction = eventually("a transaction", || kafka.begin("t", Duration::from_secs(60)));
         eventually("a record", || kafka.produce("log", value, Some(&transaction)));
@@ -105,7 +106,7 @@ fn backups_and_salvage_carry_an_encrypted_tier_without_its_aborted_records() {
     assert_eq!(kafka.read("log", 0), [(0, "Zq7-secret".to_owned()), (1, "committed".to_owned())]);
     assert_eq!(run(&format!("grep -rl Zq7-secret {} | wc -l", store.display())), "0\n");
     run("quorate topic update log --local-retention 1d; quorate pub log local
-quorate backup create b; quorate backup verify b");
+quorate backup create b --accept-exposure; quorate backup verify b");
     let expected = read(&source, "log");
     assert_eq!(expected.len(), 3);
     run("quorate restore b --topic log --as copy --strict; quorate topic update copy --local-retention 0s");
@@ -114,7 +115,8 @@ quorate backup create b; quorate backup verify b");
 
     run("quorate dev kill all");
     let key = store.with_file_name("master.key").display().to_string();
-    let salvage = format!("quorate backup salvage --from {} --from-key-file {key}", source.data_dir(1).display());
+    let data = source.data_dir(1);
+    let salvage = format!("quorate backup salvage --accept-exposure --from {} --from-key-file {key}", data.display());
     typed(&source, home, &format!("{salvage} partial")).fails(3, &["offsets 0 to 2 are in the tier", "--tier-store"]);
     run(&format!("{salvage} whole --tier-store {0} --tier-key-file {0}.key", store.display()));
     target.line(&format!("restore {}/whole", home.display())).ok();

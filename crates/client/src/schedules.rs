@@ -347,7 +347,17 @@ impl Schedules {
     /// # Errors
     /// `RESOURCE_NOT_FOUND`.
     pub async fn resume(&self, name: &str) -> Result<Schedule, ClientError> {
-        let request = pb::ResumeScheduleRequest { name: name.to_owned() };
+        let request = pb::ResumeScheduleRequest { name: name.to_owned(), catch_up: false };
+        present(ask!(self, resume_schedule, "ResumeSchedule", request).into_result()?.schedule)
+    }
+
+    /// Ends the pause of a schedule, and treats it as downtime: the schedule's policy for missed occurrences decides
+    /// which are still published. After a restore, those are the occurrences since the backup.
+    ///
+    /// # Errors
+    /// `RESOURCE_NOT_FOUND`.
+    pub async fn resume_and_catch_up(&self, name: &str) -> Result<Schedule, ClientError> {
+        let request = pb::ResumeScheduleRequest { name: name.to_owned(), catch_up: true };
         present(ask!(self, resume_schedule, "ResumeSchedule", request).into_result()?.schedule)
     }
 

@@ -121,6 +121,26 @@ impl Connect {
         Ok(Some(Tls { ca_file, server_name: server_name.or(context.server_name), cert_file, cert_key_file }))
     }
 
+    /// A shell command with these arguments, which reaches the same cluster with the same credentials.
+    pub(crate) fn command_line(&self, arguments: &[&str]) -> String {
+        let text = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
+        let options = [
+            ("--server", self.server.join(",")),
+            ("--ca-file", text(&self.ca_file)),
+            ("--server-name", self.server_name.clone().unwrap_or_default()),
+            ("--cert-file", text(&self.cert_file)),
+            ("--cert-key-file", text(&self.cert_key_file)),
+            ("--key-file", text(&self.key_file)),
+        ];
+
+        let mut words = [&["quorate"], arguments].concat();
+        words.extend(self.tls.then_some("--tls"));
+        for (option, value) in options.iter().filter(|(_, value)| !value.is_empty()) {
+            words.extend([*option, value.as_str()]);
+        }
+        shlex::Quoter::new().allow_nul(true).join(words).expect("only a zero byte can fail, and it is allowed")
+    }
+
     /// Returns `--key-file`, unless it is empty.
     pub(crate) fn key_file(&self) -> Option<PathBuf> {
         self.key_file.clone().filter(|path| !path.as_os_str().is_empty())

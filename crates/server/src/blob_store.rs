@@ -2,8 +2,10 @@
 
 mod tier_directory;
 
+use std::fs::Permissions;
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +23,8 @@ use crate::config::{BlobsConfig, TierConfig};
 /// The longest wait for a deletion, for the next entry of a listing, and for any use of a directory. A network file
 /// system may hang.
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+const SET_GROUP_ID: u32 = 0o2000;
 
 #[derive(Debug)]
 struct ObjectBlobStore(Objects);
@@ -46,12 +50,12 @@ fn load_keys(section: &str, file: Option<&Path>) -> Result<Option<Arc<KeyFile>>,
 }
 
 pub(crate) fn open(config: &BlobsConfig) -> Result<Option<BlobSettings>, String> {
-    let BlobsConfig { store: Some(ref location), max_bytes, transfers, grace_ms, .. } = *config else {
+    let BlobsConfig { store: Some(ref location), requires_key, max_bytes, transfers, grace_ms, .. } = *config else {
         return Ok(None);
     };
     let store = Arc::new(open_store("blobs", location)?);
     let keys = load_keys("blobs", config.key_file.as_deref())?;
-    Ok(Some(BlobSettings { store, keys, max_bytes, transfers, grace: Duration::from_millis(grace_ms) }))
+    Ok(Some(BlobSettings { store, keys, requires_key, max_bytes, transfers, grace: Duration::from_millis(grace_ms) }))
 }
 
 pub(crate) fn open_tier(config: &TierConfig) -> Result<Option<TierSettings>, String> {
@@ -77,6 +81,24 @@ async fn timed<T>(operation: impl Future<Output = quorate_objects::Result<T>>) -
     tokio::time::timeout(TIMEOUT, operation).await?.map_err(io::Error::other)
 }
 
+/// Creates a directory directly below a store's root, and closes it to other users. The root itself is the operator's,
+/// and may hold more than this store. Fails if the root is missing, as when a network file system has gone, because
+/// `object_store` would create it as a local directory.
+async fn make_private(directory: &Path) -> io::Result<()> {
+    match tokio::fs::create_dir(directory).await {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+        _ => {}
+    }
+    let mode = tokio::fs::metadata(directory).await?.permissions().mode();
+    // Nodes that run as different users share a directory through its group, which the set-group-ID bit marks.
+    let others = if mode & SET_GROUP_ID == 0 { 0o077 } else { 0o007 };
+    if mode & others != 0 {
+        // This fails if another user owns the directory, or the file system has no modes. The store works all the same.
+        drop(tokio::fs::set_permissions(directory, Permissions::from_mode(mode & !others)).await);
+    }
+    Ok(())
+}
+
 impl ObjectBlobStore {
     /// Runs a transfer, with a timeout if the store is a directory. A bucket needs none here, because its client ends a
     /// transfer when the store is silent.
@@ -87,7 +109,12 @@ impl ObjectBlobStore {
 
 impl BlobStore for ObjectBlobStore {
     fn put<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, io::Result<()>> {
-        self.transfer(self.0.put(name, content)).boxed()
+        Box::pin(async move {
+            if let Some((root, (top, _))) = self.0.directory().zip(name.split_once('/')) {
+                tokio::time::timeout(TIMEOUT, make_private(&root.join(top))).await??;
+            }
+            self.transfer(self.0.put(name, content)).await
+        })
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Option<Bytes>>> {

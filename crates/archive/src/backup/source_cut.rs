@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_model::{GroupId, Reason, TopicId};
 
+use super::Options;
 use super::writer::Writer;
 use crate::cluster::{Cluster, Exported};
 use crate::cut::{Cut, Failures, TransactionWait};
@@ -26,6 +27,9 @@ pub(super) const CUT_ATTEMPTS: usize = 5;
 /// copied. After that the copy is kept with a warning, because it is still better than the state of the last run.
 pub(super) const OVERTAKEN_ATTEMPTS: usize = 2;
 
+const UNENCRYPTED: &str = "the cluster is encrypted, and this backup would not be; add --master-key-file FILE, with a \
+                           new location if this one has unencrypted runs, or add --accept-exposure";
+
 pub(super) struct SourceCut {
     pub(super) exported: Exported,
     /// The offsets of consumer groups, read before the ends of the logs.
@@ -38,10 +42,13 @@ pub(super) struct SourceCut {
 }
 
 impl SourceCut {
-    pub(super) async fn take(source: &Cluster, with_access: bool, last: Option<&Run>, store: &Store) -> Result<Self> {
+    pub(super) async fn take(source: &Cluster, options: Options, last: Option<&Run>, store: &Store) -> Result<Self> {
         let group_offsets = source.group_offsets().await?;
         for _ in 0..CUT_ATTEMPTS {
-            let exported = source.export(with_access).await?;
+            let exported = source.export(options.with_access).await?;
+            if exported.requires_encryption && store.keys.is_none() && !options.accept_exposure {
+                return Err(Error::Refused(UNENCRYPTED.to_owned()));
+            }
             // After a disaster, the empty new cluster must not become the newest run.
             if last.is_some_and(|last| Some(last.cluster) != exported.map.id) {
                 let location = &store.location;

@@ -159,6 +159,17 @@ impl Follower {
 }
 
 impl Link {
+    /// Refuses to copy from a secured cluster into an open one. Either cluster's mode can change while the mirror runs,
+    /// so this check stands between each read of the source and the write that follows it.
+    pub(super) async fn check_exposure(&self) -> Result<()> {
+        if self.options.accept_exposure || self.target.is_secured().await? || !self.source.is_secured().await? {
+            return Ok(());
+        }
+        let text = "the source is a secured cluster, and anybody who reaches the target could read its topics; secure \
+                    the target, or add --accept-exposure";
+        Err(Error::Refused(text.to_owned()))
+    }
+
     /// Copies the log as it grows. Returns `Ok` only if the follower must stop, because the source has removed messages
     /// that the copy lacks, or because the copy is being promoted.
     async fn copy(&self, pair: &Pair, has_begun: &mut bool, progress: &watch::Sender<Option<Progress>>) -> Result<()> {
@@ -182,6 +193,7 @@ impl Link {
                 importer.end = page.log_start_offset;
             }
             if let Some(next) = page.batches.last().map(Cursor::after) {
+                self.check_exposure().await?;
                 self.append(pair, &mut importer, std::mem::take(&mut page.batches)).await?;
                 cursor = next;
                 pause = PAUSE_MIN;

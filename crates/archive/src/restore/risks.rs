@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use quorate_model::ClusterMap;
 use quorate_model::meta::catalog::Kind;
 use quorate_model::meta::owned::OwnedResource;
 use quorate_model::period::Period;
-use quorate_model::{ClusterMap, TopicId};
 
 use super::Restorer;
 use crate::access::AccessSummary;
 use crate::cluster::groups;
 use crate::original::Original;
 use crate::settings::{binding, replication_factor, settings_of_copy};
-use crate::{Result, senders};
+use crate::{Error, Result};
 
 /// The most topics or subscriptions that a warning lists by name.
 const NAMES_MAX: usize = 5;
@@ -21,23 +21,23 @@ const NAMES_MAX: usize = 5;
 const FIRST_LEVEL_WITH_JOBS: u32 = 5;
 
 impl Restorer<'_> {
-    /// Warns of data that becomes open to everybody, of lower replication factors, and of messages that may be missing.
-    pub(super) fn risks(
-        &self,
-        originals: &[Original],
-        target: &ClusterMap,
-        access: Option<&AccessSummary>,
-    ) -> Vec<String> {
-        let mut risks = Vec::new();
-        let was_closed = self.first_run().access.as_ref().is_some_and(AccessSummary::is_closed);
-        if let Some(now) = access.filter(|now| was_closed && !now.is_closed() && !self.options.with_access) {
-            risks.push(format!(
-                "the backup is of a closed cluster, and this one is {}: everybody who reaches it can read and delete \
-                 the restored topics",
-                now.mode
-            ));
+    /// Refuses to make the topics of a secured cluster public. A restore with access control secures its target first.
+    pub(super) async fn check_exposure(&self) -> Result<()> {
+        let access = self.first_run().access.as_ref().filter(|access| access.is_closed());
+        let Some(AccessSummary { is_included, .. }) = access else { return Ok(()) };
+        if self.options.accept_exposure || self.options.with_access || self.target.is_secured().await? {
+            return Ok(());
         }
+        let with_access = if *is_included { "add --with-access, " } else { "" };
+        Err(Error::Refused(format!(
+            "nothing was restored: the backup is of a secured cluster, and anybody who reaches this one could read its \
+             topics; secure this cluster first, {with_access}or add --accept-exposure"
+        )))
+    }
 
+    /// Warns of lower replication factors, and of messages that may be missing.
+    pub(super) fn risks(&self, originals: &[Original], target: &ClusterMap) -> Vec<String> {
+        let mut risks = Vec::new();
         let lowered: Vec<_> = originals
             .iter()
             .filter_map(|it| {
@@ -142,19 +142,6 @@ pub(super) fn dropped_kept_time(original: &Original, target: &ClusterMap) -> Opt
             "the retention of acknowledged messages of {}, {}: it would remove messages that the original keeps",
             original.name,
             Period(kept_ms)
-        )
-    })
-}
-
-/// Warns of the schedules and push subscriptions that will start when these topics are opened.
-pub(super) fn starting_senders(topics: impl Iterator<Item = TopicId>, target: &ClusterMap) -> Option<String> {
-    let starting = topics.flat_map(|topic| senders::of_topic(topic, target)).filter(|it| !it.is_paused);
-    let names = Vec::from_iter(starting.map(|it| format!("{} {}", it.kind.noun(), it.name)));
-    (!names.is_empty()).then(|| {
-        format!(
-            "the end of this restore starts {}; if the original still runs, interrupt this command and run it again \
-             with --paused",
-            listed(&names, "schedules and push subscriptions")
         )
     })
 }

@@ -27,6 +27,7 @@ use crate::log::append::append_reply;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::partition::Partition;
+use crate::platform::settings::ENCRYPTED_COPIES_LEVEL;
 use crate::routing::cluster::Cluster;
 use crate::routing::router::{RouteError, Routing};
 use crate::session::Session;
@@ -83,6 +84,8 @@ impl Session {
             has_access: request.with_access,
             ca,
             owners: encode_owners(&map.owners_for_export()),
+            requires_encryption: self.broker.storage.encryption_status().is_some()
+                && map.writable_level() >= ENCRYPTED_COPIES_LEVEL,
             has_blob_store: Some(self.cluster.blobs.settings().is_ok()),
             deduplication_windows: deduplication_windows.iter().map(window).collect(),
         })

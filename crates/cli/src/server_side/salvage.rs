@@ -54,6 +54,11 @@ pub(super) async fn run(command: &Salvage, output: Output) -> Result<(), Failure
     if command.diverged.is_some() && command.from.len() > 1 {
         return Err(Failure::usage("--diverged takes one --from: each node's copies are a history of their own"));
     }
+    let is_encrypted = !command.from_key_file.is_empty() || command.tier_key_file.is_some();
+    if is_encrypted && command.to.master_key_file.is_none() && !command.accept_exposure {
+        return Err(Failure::new("the cluster's data is encrypted, and this backup would not be")
+            .advise("add --master-key-file FILE, or --accept-exposure"));
+    }
     let parent = command.scratch.clone().unwrap_or_else(std::env::temp_dir);
     check_outside(command, "--scratch", &parent)?;
     if !command.to.location.contains("://") {
@@ -63,9 +68,6 @@ pub(super) async fn run(command: &Salvage, output: Output) -> Result<(), Failure
     let tier = command.tier_store.as_ref().map(|store| SurvivingTier::open(store, command.tier_key_file.as_deref()));
     let tier = tier.transpose().map_err(Failure::new)?;
     let store = command.to.create().await?;
-    if !command.from_key_file.is_empty() && command.to.master_key_file.is_none() {
-        notice!("warning: without --master-key-file, the backup is not encrypted");
-    }
 
     let scratch = tempfile::Builder::new()
         .prefix("quorate-salvage")

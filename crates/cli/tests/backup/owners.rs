@@ -55,7 +55,7 @@ fn a_route_whose_owner_lost_read_access_is_restored_as_stopped_or_without_access
     admin("access revoke key:a.lead owner --on a.*");
     assert!(admin("subscription get a.route").text().contains("key:a.lead lacks"), "the running route has its owner");
 
-    let restored = open.line(&format!("restore {backup}")).ok();
+    let restored = open.line(&format!("restore {backup} --accept-exposure")).ok();
     assert!(
         restored.err.contains("b.route is paused") && restored.err.contains("the owners of a.route"),
         "{}",
@@ -124,7 +124,7 @@ fn a_restore_into_a_closed_cluster_reports_the_schedules_that_lose_their_owner_o
     }
 
     let notes = target.by("admin", &format!("restore {backup} --strict")).ok().err;
-    for text in ["the owners of schedule a.yearly:", "a.yearly now runs here", "b.yearly is paused or stopped"] {
+    for text in ["the owners of schedule a.yearly:", "resume a.yearly b.yearly", "b.yearly is paused or stopped"] {
         assert!(notes.contains(text), "{notes}");
     }
 }

@@ -22,11 +22,12 @@ quorate backup create plain; quorate backup create whole --with-access",
         .fails(1, &["access.change"]);
 
     let run = |commands: &str| typed(&second, directory, commands);
-    run("quorate restore plain --strict").fails(1, &["closed cluster", "nothing was restored"]);
+    run("quorate restore plain").fails(1, &["nothing was restored", "secured cluster", "--accept-exposure"]);
+    run("quorate restore whole --topic salaries --as copy").fails(1, &["secured cluster", "add --with-access"]);
     run("quorate restore plain --with-access").fails(1, &["created without it"]);
     run("quorate topic get salaries").fails(1, &["TOPIC_NOT_FOUND"]);
-    let warnings = run("quorate restore plain; quorate topic delete salaries").ok().err;
-    assert!(warnings.contains("everybody") && warnings.contains("not restored: keys, grants"), "{warnings}");
+    let warnings = run("quorate restore plain --accept-exposure --strict; quorate topic delete salaries").ok().err;
+    assert!(warnings.contains("not restored: keys, grants"), "{warnings}");
 
     // The backup's key `nightly` must not get the rights of the target's unrelated key of the same name.
     run("quorate access key create nightly --role admin --on '*' --file other.key").ok();

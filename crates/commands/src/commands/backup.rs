@@ -38,6 +38,9 @@ pub(crate) enum BackupCommand {
         /// can then pose as the cluster to its clients
         #[arg(long, requires = "with_access")]
         with_ca: bool,
+        /// Back up an encrypted cluster without --master-key-file
+        #[arg(long)]
+        accept_exposure: bool,
         /// Age from which alerts and `diagnose` report the last complete backup as late; 0s: never. The cluster keeps
         /// the value [default: unchanged, and 25h at first]
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
@@ -92,6 +95,9 @@ pub struct Salvage {
     /// Include the access mode, grants, quotas and the hashes of keys
     #[arg(long)]
     pub with_access: bool,
+    /// Salvage encrypted data without --master-key-file
+    #[arg(long)]
+    pub accept_exposure: bool,
 }
 
 #[derive(Debug, Args)]
@@ -139,8 +145,13 @@ impl BackupCommand {
         server_side: Option<&dyn ServerSide>,
     ) -> Result<(), Failure> {
         match self {
-            Self::Create { at, with_access, with_ca, alert_after } => {
-                let options = Options { with_access: *with_access, with_ca: *with_ca, alert_after: *alert_after };
+            Self::Create { at, with_access, with_ca, accept_exposure, alert_after } => {
+                let options = Options {
+                    with_access: *with_access,
+                    with_ca: *with_ca,
+                    accept_exposure: *accept_exposure,
+                    alert_after: *alert_after,
+                };
                 let client = connect.client_for_copies()?;
                 let created = backup::create(&client, &at.create().await?, options).await?;
                 warn_of_gaps(&created);

@@ -38,6 +38,9 @@ pub(crate) enum MirrorCommand {
         /// continue
         #[arg(long)]
         accept_gap: bool,
+        /// Copy from a secured cluster into an open one, where anybody can read the copy
+        #[arg(long)]
+        accept_exposure: bool,
     },
     /// Show how far each mirrored topic is behind
     Status {
@@ -70,9 +73,13 @@ pub(crate) enum MirrorCommand {
 impl MirrorCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         match self {
-            Self::Run { from, topic, sync_every, accept_gap } => {
-                let options =
-                    Options { topics: Selection(topic.clone()), sync_every: *sync_every, accept_gap: *accept_gap };
+            Self::Run { from, topic, sync_every, accept_gap, accept_exposure } => {
+                let options = Options {
+                    topics: Selection(topic.clone()),
+                    sync_every: *sync_every,
+                    accept_gap: *accept_gap,
+                    accept_exposure: *accept_exposure,
+                };
                 let source = connect.other_client(from)?;
                 let target = connect.client_for_copies()?;
                 notice!("mirroring from {from}; `quorate mirror status` shows the progress");
@@ -90,7 +97,7 @@ impl MirrorCommand {
                 let options = PromotionOptions { force: *force, skip_offsets: *skip_offsets, paused: *paused };
                 let mut senders = Vec::new();
                 let done = mirror::promote(&connect.client()?, &Selection(topics.clone()), options, &mut senders).await;
-                report_senders(&senders);
+                report_senders(&senders, connect, false);
                 report_promoted(&done?, *skip_offsets, output)
             }
         }

@@ -14,7 +14,8 @@ use std::time::Instant;
 
 /// Restore topics with their subscriptions from a backup, into a cluster of any size
 ///
-/// Never overwrites a topic. If it is interrupted, run it again. Exit code 3 if only a part was restored.
+/// Never overwrites a topic. Leaves schedules and push subscriptions paused, and prints the command that resumes them.
+/// If it is interrupted, run it again. Exit code 3 if only a part was restored.
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
     #[command(flatten)]
@@ -43,13 +44,15 @@ pub(crate) struct Restore {
     /// Also restore the certificate authority, so that clients keep their ca.pem; the backup must have it
     #[arg(long, requires = "with_access")]
     with_ca: bool,
-    /// Change nothing if the restore would open closed data, lower a replication factor or be unable to skip offsets,
-    /// or if the run is incomplete or lacks blobs
+    /// Change nothing if the restore would lower a replication factor, or if the run is incomplete or lacks blobs
     #[arg(long, conflicts_with = "skip_damaged")]
     strict: bool,
-    /// Pause the restored schedules and push subscriptions before they can run, as in a trial beside the original
+    /// Restore the backup of a secured cluster into an open one, where anybody can read it
     #[arg(long)]
-    paused: bool,
+    accept_exposure: bool,
+    /// Every restore pauses schedules and push subscriptions, so this documented option of 0.5.0 has no effect
+    #[arg(long = "paused", hide = true)]
+    _paused: bool,
 }
 
 impl Restore {
@@ -63,7 +66,7 @@ impl Restore {
             with_access: self.with_access,
             with_ca: self.with_ca,
             strict: self.strict,
-            paused: self.paused,
+            accept_exposure: self.accept_exposure,
         };
 
         let began = Instant::now();
@@ -92,6 +95,7 @@ impl Restore {
             )
         })?;
         report_details(&done, self.skip_offsets);
+        report_senders(&done.senders, connect, true);
         missing(&done).map_or(Ok(()), |(what, advice)| Err(Failure::partial(what).advise(advice)))
     }
 }
@@ -105,7 +109,6 @@ fn report_details(done: &Restored, skip_offsets: Option<u64>) {
         notice!("note: restored {}", counted(done.blobs, "blob"));
     }
     done.stopped.iter().for_each(|what| notice!("note: subscription {what}"));
-    report_senders(&done.senders);
 
     for topic in &done.incomplete {
         notice!("warning: topic {topic} may lack messages of that time: it was deleted or trimmed before the next run");
@@ -130,10 +133,13 @@ fn report_details(done: &Restored, skip_offsets: Option<u64>) {
     report_left_out(&done.left_out);
 }
 
-/// Prints a note for each restored or promoted schedule and push subscription, with the command that the operator may
-/// need next. These send messages by themselves, and would send twice if the original cluster still runs them.
-pub(super) fn report_senders(senders: &[Sender]) {
-    for Sender { kind, name, state } in senders {
+/// Reports the restored or promoted schedules and push subscriptions, with the commands that the operator may need
+/// next. These send messages by themselves, and would send twice if the original cluster still runs them. With
+/// `catch_up`, the schedules are to publish the occurrences that they have missed.
+pub(super) fn report_senders(senders: &[Sender], connect: &Connect, catch_up: bool) {
+    let mut schedules = Vec::new();
+    let mut subscriptions = Vec::new();
+    for Sender { kind, name, state, lacks_permission } in senders {
         let noun = kind.noun();
         let command = kind.command();
         match state {
@@ -141,15 +147,27 @@ pub(super) fn report_senders(senders: &[Sender]) {
                 "note: {noun} {name} now runs here; if the original still runs, stop it there with \
                  `quorate {command} pause {name}`"
             ),
-            SenderState::Paused => {
-                notice!("note: {noun} {name} is paused; `quorate {command} resume {name}` starts it");
-            }
-            // The callers print a note for every stopped subscription, which includes the push subscriptions.
-            SenderState::Stopped if kind.is_subscription() => {}
-            SenderState::Stopped => {
-                notice!("note: {noun} {name} is paused or stopped; `quorate {command} get {name}` says which");
-            }
+            SenderState::Paused if kind.is_subscription() => subscriptions.push(name.as_str()),
+            SenderState::Paused => schedules.push(name.as_str()),
+            SenderState::Stopped => {}
         }
+        // The callers print a note for every stopped subscription, which includes the push subscriptions.
+        if !kind.is_subscription() && (*lacks_permission || *state == SenderState::Stopped) {
+            notice!("note: {noun} {name} is paused or stopped; `quorate {command} get {name}` says which");
+        }
+    }
+
+    let mut commands = Vec::new();
+    if !schedules.is_empty() {
+        schedules.extend(catch_up.then_some("--catch-up"));
+        commands.push(connect.command_line(&[&["schedule", "resume"], &schedules[..]].concat()));
+    }
+    if !subscriptions.is_empty() {
+        commands.push(connect.command_line(&[&["subscription", "resume"], &subscriptions[..]].concat()));
+    }
+    if !commands.is_empty() {
+        notice!("note: schedules and push subscriptions are paused. Once the original no longer runs them, run:");
+        notice!("  {}", commands.join(" && "));
     }
 }
 

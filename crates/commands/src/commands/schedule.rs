@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Subcommand;
-use quorate_client::{Missed, Schedule, ScheduleSpec, Timing};
+use quorate_client::{Missed, Schedule, ScheduleSpec, Schedules, Timing};
 use serde_json::{Value, json};
 
 use self::settings::{Settings, missed_text, timing_text};
@@ -64,10 +64,15 @@ pub(crate) enum ScheduleCommand {
         /// Name of the schedule
         name: String,
     },
-    /// End the pause of a schedule
+    /// End the pause of schedules
     Resume {
-        /// Name of the schedule
-        name: String,
+        /// Names of the schedules
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// Treat the pause as downtime, so that --missed decides which of its occurrences are still published. After a
+        /// restore, those are the occurrences since the backup
+        #[arg(long)]
+        catch_up: bool,
     },
     /// Publish the message once more, now, and print its id
     Run {
@@ -104,14 +109,7 @@ impl ScheduleCommand {
                 }
             }
             Self::Update { name, settings } if settings.is_empty() => {
-                // Creating a schedule again with its present definition makes the caller its owner. Unlike a put, it
-                // fails if somebody else has changed the schedule meanwhile, instead of undoing that change.
-                let schedule = with_warnings_shown(schedules.create(&schedules.get(name).await?.spec).await?);
-                match &schedule.owner {
-                    Some(owner) => notice!("note: schedule {name} belongs to {owner}"),
-                    None => notice!("note: schedule {name} has no owner; use a key that may publish to its topic"),
-                }
-                done(schedule, "updated")
+                done(take_over(&schedules, name).await?, "updated")
             }
             Self::Update { name, settings } => {
                 let spec = settings.applied_to(schedules.get(name).await?.spec).map_err(Failure::usage)?;
@@ -120,7 +118,17 @@ impl ScheduleCommand {
             Self::Get { name } => described(with_warnings_shown(schedules.get(name).await?)),
             Self::Ls { topic } => print_list(&schedules.list(topic.as_deref()).await?, output),
             Self::Pause { name } => done(schedules.pause(name).await?, "paused"),
-            Self::Resume { name } => done(schedules.resume(name).await?, "resumed"),
+            Self::Resume { names, catch_up } => {
+                for name in names {
+                    let resumed = if *catch_up {
+                        schedules.resume_and_catch_up(name).await
+                    } else {
+                        schedules.resume(name).await
+                    };
+                    done(resumed?, "resumed")?;
+                }
+                Ok(())
+            }
             Self::Run { name } => {
                 let id = schedules.run(name).await?.to_string();
                 output.result(&json!({ "name": name, "message_id": id }), || id.clone())
@@ -131,6 +139,17 @@ impl ScheduleCommand {
             }
         }
     }
+}
+
+/// Makes the caller the owner of a schedule, by creating it again with its present definition. Unlike a put, that fails
+/// if somebody else has changed the schedule meanwhile, instead of undoing that change.
+async fn take_over(schedules: &Schedules, name: &str) -> Result<Schedule, Failure> {
+    let schedule = with_warnings_shown(schedules.create(&schedules.get(name).await?.spec).await?);
+    match &schedule.owner {
+        Some(owner) => notice!("note: schedule {name} belongs to {owner}"),
+        None => notice!("note: schedule {name} has no owner; use a key that may publish to its topic"),
+    }
+    Ok(schedule)
 }
 
 fn print_list(all: &[Schedule], output: Output) -> Result<(), Failure> {

@@ -74,10 +74,11 @@ pub(crate) enum SubscriptionCommand {
         /// Name of the subscription or route
         name: String,
     },
-    /// Deliver the messages of a paused subscription or route again
+    /// Deliver the messages of paused subscriptions or routes again
     Resume {
-        /// Name of the subscription or route
-        name: String,
+        /// Names of the subscriptions or routes
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
     },
     Redrive(redrive::Redrive),
     Seek(seek::Seek),
@@ -203,7 +204,12 @@ impl SubscriptionCommand {
             SubscriptionCommand::Update(update) => update.run(&client, output).await,
             SubscriptionCommand::Adopt { name } => owners::adopt(&subscriptions, name, output).await,
             SubscriptionCommand::Pause { name } => report(&subscriptions.pause(name).await?, "paused", output),
-            SubscriptionCommand::Resume { name } => report(&subscriptions.resume(name).await?, "resumed", output),
+            SubscriptionCommand::Resume { names } => {
+                for name in names {
+                    report(&subscriptions.resume(name).await?, "resumed", output)?;
+                }
+                Ok(())
+            }
             SubscriptionCommand::Redrive(redrive) => redrive.run(&subscriptions, output).await,
             SubscriptionCommand::Seek(seek) => seek.run(&client, output).await,
             SubscriptionCommand::Snapshot(take) => take.run(&subscriptions, output).await,

@@ -35,6 +35,8 @@ const FIRST_CLIENT_PORT: u16 = 50_051;
 
 /// Name of the directory that all nodes use as their blob store.
 const BLOBS: &str = "blobs";
+/// Name of the file that all nodes of an encrypted cluster use as their `blobs.key_file`.
+const BLOBS_KEY: &str = "blobs.key";
 /// Name of the directory that all nodes use as their `tier.store`.
 const TIER: &str = "tier";
 /// Name of the file that all nodes of an encrypted cluster use as their `tier.key_file`.
@@ -120,11 +122,13 @@ pub(crate) fn add(
     Ok(layout)
 }
 
-/// Creates the directories that all nodes share, and the tier's key in an encrypted cluster.
+/// Creates the directories that all nodes share, and their keys in an encrypted cluster.
 fn create_stores(directory: &Path) -> Result<(), Failure> {
     [BLOBS, TIER].into_iter().try_for_each(|store| fs::create_dir_all(directory.join(store)))?;
-    if directory.join(MASTER_KEY).exists() && !directory.join(TIER_KEY).exists() {
-        master_key::create(&directory.join(TIER_KEY))?;
+    for key_file in [BLOBS_KEY, TIER_KEY].map(|name| directory.join(name)) {
+        if directory.join(MASTER_KEY).exists() && !key_file.exists() {
+            master_key::create(&key_file)?;
+        }
     }
     Ok(())
 }
@@ -192,15 +196,18 @@ fn configuration(node: &NodeLayout, others: &str) -> String {
         quoted(&node.peer),
         quoted(&node.metrics)
     );
-    let _ =
-        write!(text, "\n[blobs]\nstore = {}\n", quoted(&node.directory.with_file_name(BLOBS).display().to_string()));
     text.push_str("\n[kafka]\ninitial_rebalance_delay_ms = 0\n");
     text.push_str("\n[push]\nallowed_urls = \"http://localhost:*, http://127.0.0.1:*, http://[::1]:*\"\n");
-    let _ = write!(text, "\n[tier]\nstore = {}\n", quoted(&node.directory.with_file_name(TIER).display().to_string()));
-    let key_file = node.directory.with_file_name(MASTER_KEY);
-    if key_file.exists() {
-        let _ = writeln!(text, "key_file = {}", quoted(&key_file.with_file_name(TIER_KEY).display().to_string()));
-        let _ = write!(text, "\n[storage]\nkey_file = {}\n", quoted(&key_file.display().to_string()));
+    let shared = |name| quoted(&node.directory.with_file_name(name).display().to_string());
+    let is_encrypted = node.directory.with_file_name(MASTER_KEY).exists();
+    for (section, store, key_file) in [("blobs", BLOBS, BLOBS_KEY), ("tier", TIER, TIER_KEY)] {
+        let _ = write!(text, "\n[{section}]\nstore = {}\n", shared(store));
+        if is_encrypted {
+            let _ = writeln!(text, "key_file = {}", shared(key_file));
+        }
+    }
+    if is_encrypted {
+        let _ = write!(text, "\n[storage]\nkey_file = {}\n", shared(MASTER_KEY));
     }
     text
 }

@@ -45,11 +45,7 @@ fn list(root: &Path, directory: &str) -> io::Result<Vec<StoredObject>> {
 
 impl BlobStore for TierDirectory {
     fn put<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, io::Result<()>> {
-        Box::pin(async move {
-            // Fail if the root is missing, because `object_store` would create it as a local directory.
-            timeout(TIMEOUT, tokio::fs::metadata(&self.root)).await??;
-            self.files.put(name, content).await
-        })
+        self.files.put(name, content)
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Option<Bytes>>> {

@@ -13,6 +13,8 @@ pub struct BlobsConfig {
     pub store: Option<Location>,
     /// The master keys that encrypt blobs; `None`: new blobs aren't encrypted.
     pub key_file: Option<PathBuf>,
+    /// Whether the node has `storage.key_file` without `blobs.accept_exposure`. New blobs then need `key_file`.
+    pub requires_key: bool,
     /// The size of the largest blob.
     pub max_bytes: u64,
     /// The most uploads and downloads at a time.

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use quorate_archive::{Selection, Store, backup, mirror, restore};
-use quorate_client::Client;
+use quorate_archive::{Selection, Sender, SenderState, Store, backup, mirror, restore};
+use quorate_client::{Client, ClientError};
 use quorate_proto::v1 as pb;
 use quorate_server::config::PushTransport;
 use tokio::sync::oneshot;
@@ -258,9 +258,17 @@ impl Driver {
             self.kill_nodes(source_nodes).await;
             let warnings = RefCell::new(String::new());
             let warn = |warning: &str| warnings.borrow_mut().push_str(warning);
-            let options = restore::Options { paused, skip_offsets: Some(GAP_OFFSETS), ..restore::Options::default() };
+            let options = restore::Options {
+                accept_exposure: true,
+                skip_offsets: Some(GAP_OFFSETS),
+                ..restore::Options::default()
+            };
             let restored = Box::pin(restore::restore(&store, &target, &options, warn)).await;
-            format!("{:?} {}", restored.map_err(|error| failure("a restore that fails", error))?, warnings.borrow())
+            let restored = restored.map_err(|error| failure("a restore that fails", error))?;
+            if !paused {
+                resume(&target, &restored.senders).await.map_err(|error| failure("a resumption that fails", error))?;
+            }
+            format!("{restored:?} {}", warnings.borrow())
         };
 
         // A copy lacks the keys of its source.
@@ -273,8 +281,12 @@ impl Driver {
     }
 
     async fn mirror_until_synced(&self, source: &Client, target: &Client, topic_count: usize) -> Result<(), Mismatch> {
-        let options =
-            mirror::Options { topics: Selection::default(), sync_every: Duration::from_secs(1), accept_gap: false };
+        let options = mirror::Options {
+            topics: Selection::default(),
+            sync_every: Duration::from_secs(1),
+            accept_gap: false,
+            accept_exposure: true,
+        };
         let synced = async {
             loop {
                 let statuses = mirror::status(None, target, &Selection::default()).await.unwrap_or_default();
@@ -300,4 +312,16 @@ impl Driver {
         self.handles = pending.transactions.into_iter().map(|it| (it.transaction_id, it.handle)).collect();
         Ok(())
     }
+}
+
+/// Resumes the senders that a restore has paused, as the command does that the restore prints.
+async fn resume(target: &Client, senders: &[Sender]) -> Result<(), ClientError> {
+    for sender in senders.iter().filter(|sender| sender.state == SenderState::Paused) {
+        if sender.kind.is_subscription() {
+            target.subscriptions().resume(&sender.name).await?;
+        } else {
+            target.schedules().resume_and_catch_up(&sender.name).await?;
+        }
+    }
+    Ok(())
 }

@@ -340,7 +340,8 @@ impl Driver {
     }
 
     pub(super) async fn resume_schedule(&self, name: Name) -> Result<Reply, Refusal> {
-        self.done("ScheduleService/ResumeSchedule", pb::ResumeScheduleRequest { name: name.to_string() }).await
+        let request = pb::ResumeScheduleRequest { name: name.to_string(), catch_up: false };
+        self.done("ScheduleService/ResumeSchedule", request).await
     }
 
     pub(super) async fn delete_schedule(&self, name: Name) -> Result<Reply, Refusal> {

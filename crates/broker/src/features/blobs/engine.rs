@@ -29,7 +29,7 @@ use self::usage::Usage;
 use crate::platform::error::ApiError;
 use crate::platform::metrics::Metrics;
 use crate::platform::objects::{Content, Store};
-use crate::platform::settings::BlobSettings;
+use crate::platform::settings::{BlobSettings, ENCRYPTED_COPIES_LEVEL};
 
 /// A node's access to blobs.
 pub(crate) struct Blobs {
@@ -53,6 +53,17 @@ impl Blobs {
     pub(crate) fn settings(&self) -> Result<&BlobSettings, ApiError> {
         let text = "this node has no store for blobs: set blobs.store on all nodes";
         self.settings.as_ref().ok_or_else(|| ApiError::new(Reason::Unsupported, text))
+    }
+
+    /// Fails if an encrypted node would store a new blob unencrypted.
+    pub(crate) fn check_key(&self, map: &ClusterMap) -> Result<(), ApiError> {
+        let BlobSettings { keys, requires_key, .. } = self.settings()?;
+        if keys.is_none() && *requires_key && map.writable_level() >= ENCRYPTED_COPIES_LEVEL {
+            let text = "this node has storage.key_file, and would store the blob unencrypted: set blobs.key_file on \
+                        all nodes, or blobs.accept_exposure";
+            return Err(ApiError::new(Reason::Unsupported, text));
+        }
+        Ok(())
     }
 
     /// The objects of a cluster in this node's store. Several clusters may share a store, and each writes only its own

@@ -137,9 +137,10 @@ impl Session {
         request: v1::ResumeScheduleRequest,
         deadline: Deadline,
     ) -> Result<v1::ResumeScheduleResponse, ApiError> {
-        let (name, _) = self.changeable(&request.name, deadline).await?;
-        let resume = ScheduleChange::Resume(self.certain_time(deadline).await?);
-        self.change_schedule(name.clone(), resume, deadline).await?;
+        let (name, schedule) = self.changeable(&request.name, deadline).await?;
+        // A schedule that keeps its start continues after its stored progress, as it does after downtime.
+        let since_ms = if request.catch_up { schedule.since_ms } else { self.certain_time(deadline).await? };
+        self.change_schedule(name.clone(), ScheduleChange::Resume(since_ms), deadline).await?;
         Ok(v1::ResumeScheduleResponse { schedule: Some(self.described(name, deadline).await?) })
     }
 

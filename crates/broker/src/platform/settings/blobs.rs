@@ -10,6 +10,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_encryption::KeyFile;
 
+/// The feature level from which an encrypted node refuses unencrypted blobs and backups. Until then, an upgrade can be
+/// held while the operator installs their keys.
+pub(crate) const ENCRYPTED_COPIES_LEVEL: u32 = 7;
+
 /// Section `blobs`, with the opened store.
 #[derive(Clone, Debug)]
 pub struct BlobSettings {
@@ -17,6 +21,8 @@ pub struct BlobSettings {
     pub store: Arc<dyn BlobStore>,
     /// The master keys, if blobs are encrypted. The first key encrypts new blobs, and any of them can decrypt.
     pub keys: Option<Arc<KeyFile>>,
+    /// Whether the node's disk is encrypted, and the operator hasn't accepted unencrypted blobs.
+    pub requires_key: bool,
     /// The size of the largest blob.
     pub max_bytes: u64,
     /// The most uploads and downloads at a time.

@@ -90,6 +90,13 @@ pub(super) const KEYS: &[Key] = &[
                 makes one. Blobs that are stored already stay readable. Empty: no encryption.",
     },
     Key {
+        name: "blobs.accept_exposure",
+        kind: Kind::Choice(&["false", "true"]),
+        default: Some("false"),
+        about: "Store blobs unencrypted although the node has storage.key_file. Otherwise such a node refuses new \
+                blobs without blobs.key_file.",
+    },
+    Key {
         name: "blobs.max_bytes",
         kind: Kind::Integer { min: 1, max: 1 << 40 },
         default: Some("64GiB"),

@@ -14,7 +14,9 @@ impl Reading {
         let (store, key_file) = self.store("blobs.store", "blobs.key_file");
         let max_bytes = self.integer("blobs.max_bytes");
         let grace_ms = self.integer("blobs.grace_ms");
-        BlobsConfig { store, key_file, max_bytes, transfers: self.size("blobs.transfers"), grace_ms }
+        let is_encrypted = self.text("storage.key_file").is_some_and(|text| !text.is_empty());
+        let requires_key = self.choice("blobs.accept_exposure") != "true" && is_encrypted;
+        BlobsConfig { store, key_file, requires_key, max_bytes, transfers: self.size("blobs.transfers"), grace_ms }
     }
 
     pub(super) fn tier(&mut self) -> TierConfig {

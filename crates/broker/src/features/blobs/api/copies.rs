@@ -81,6 +81,7 @@ impl Session {
             self.check_shared(&area).await?;
             return Ok(v1::ImportBlobResponse { complete: file.renew(size).await? });
         };
+        self.cluster.blobs.check_key(&self.cluster.map.current())?;
         self.cluster.metrics.blobs.received_bytes.inc_by(content.len() as u64);
         file.write_part(number, content).await?;
         if is_last != Some(true) {

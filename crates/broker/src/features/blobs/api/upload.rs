@@ -98,6 +98,7 @@ async fn begin(
     rules.check(&record, partition.as_ref())?;
     rules.check_schema(&cluster, &record).await?;
 
+    cluster.blobs.check_key(&cluster.map.current())?;
     let transfer = cluster.blobs.begin_transfer(session.fairness_key().producer_scope())?;
     session.check_shared(&area).await?;
     let announcement = Announcement { session, topic: name, partition: first.partition, message };
