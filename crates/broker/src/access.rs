@@ -7,7 +7,6 @@ pub(crate) mod control;
 pub(crate) mod fairness;
 pub(crate) mod links;
 pub(crate) mod needs;
-pub(crate) mod openness;
 pub(crate) mod pacing;
 pub(crate) mod plaintext;
 pub(crate) mod quotas;

@@ -40,6 +40,7 @@ pub use crate::access::caller::PLAINTEXT_CLIENT;
 pub use crate::platform::failure::NodeFailure;
 
 pub use crate::access::tokens::JwtKeysError;
+pub use crate::control::membership::exposure::{ExposureError, check_first_start};
 pub use crate::control::membership::join::JoinError;
 pub use crate::control::membership::old_cluster::OldClusterError;
 pub use crate::net::tls::{CertificateError, reload_certificates};
@@ -85,6 +86,9 @@ pub enum StartError {
     /// The key of the first administrator can't be used or created.
     #[error(transparent)]
     AdminKey(#[from] AdminKeyError),
+    /// Other machines can reach the node, and its cluster isn't secured.
+    #[error(transparent)]
+    Exposure(#[from] ExposureError),
     /// An address can't be bound.
     #[error("{setting}: cannot listen on {address}: {source}")]
     Listen {

@@ -233,6 +233,12 @@ impl RaftGroups {
         self.inner.peers.set(peers);
     }
 
+    /// Whether this node's plaintext connections to `node` have been replaced by encrypted ones.
+    #[must_use]
+    pub fn is_encrypted(&self, node: NodeId) -> bool {
+        self.inner.peers.is_encrypted(node)
+    }
+
     /// Whether this node is connected to `node` and doesn't suspect it.
     #[must_use]
     pub fn reachable(&self, node: NodeId) -> bool {

@@ -66,6 +66,7 @@ const NODE_KEYS_ID: u8 = 0x09;
 const NODE_UNMET_PEER: u8 = 0x0a;
 const NODE_DIVERGED_COPY: u8 = 0x0b;
 const NODE_ERASURE: u8 = 0x0c;
+const NODE_BOOTSTRAP: u8 = 0x0d;
 const RAFT_VOTE: u8 = 0x01;
 const RAFT_PURGED: u8 = 0x02;
 const RAFT_COMMITTED: u8 = 0x03;
@@ -133,6 +134,10 @@ pub(crate) fn diverged_copy(copy: u64) -> Vec<u8> {
 
 pub(crate) fn erasure() -> Vec<u8> {
     vec![NODE_ERASURE]
+}
+
+pub(crate) fn bootstrap() -> Vec<u8> {
+    vec![NODE_BOOTSTRAP]
 }
 
 /// Whether a row describes the database's own files, so that a copy into another database must leave it out.
@@ -373,6 +378,7 @@ mod tests {
         assert_eq!(peer_position(9), [7, 0, 0, 0, 0, 0, 0, 0, 9]);
         assert_eq!(older_copy(), [8]);
         assert_eq!(keys_id(), [9]);
+        assert_eq!(bootstrap(), [13]);
 
         assert_eq!(vote(replica), [&prefix[..], &[1]].concat());
         assert_eq!(purged(replica), [&prefix[..], &[2]].concat());

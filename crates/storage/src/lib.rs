@@ -23,6 +23,7 @@
 
 mod aborted;
 mod blocks;
+mod bootstrap;
 mod budget;
 mod checkpoint;
 mod damage;

@@ -400,7 +400,7 @@ reasons! {
         "The cluster has no certificates for nodes, because it was always open: nodes join it without an invitation."
         "Start the new node with `--join` alone."
     AuthorityNotReady "AUTHORITY_NOT_READY" FAILED_PRECONDITION No Surface
-        "The cluster's certificate authority can't be replaced now: some nodes don't have the current certificates, or no next authority was announced."
+        "The cluster's certificate authority isn't ready: some nodes don't have the current certificates, or no next authority was announced."
         "Start the nodes that the message names, or run `quorate access ca rotate` first; then try again."
     KeyNotFound "KEY_NOT_FOUND" NOT_FOUND No Surface
         "There is no API key with this name and fingerprint."

@@ -2,8 +2,11 @@
 
 pub(crate) mod authority;
 pub(crate) mod bootstrap;
+mod ca_file;
 pub(crate) mod closing;
 pub(crate) mod credentials;
+pub(crate) mod exposure;
+pub(crate) mod founders;
 pub mod identity;
 pub(crate) mod invitation;
 pub(crate) mod join;

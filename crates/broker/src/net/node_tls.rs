@@ -1,9 +1,12 @@
 //! Encrypts the connections between nodes, and identifies the other node by its certificate.
 //!
-//! A node that has a certificate always tries TLS first. Until the cluster requires certificates, it falls back to a
-//! plain connection with nodes that have none yet.
+//! A node that has a certificate always tries it first. If the other node has none yet, the initial voters of a secured
+//! cluster fall back to their [founders'](founders) certificates. A cluster that began open falls back to plaintext.
 
-use std::collections::BTreeMap;
+mod founders;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -30,6 +33,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use x509_parser::parse_x509_certificate;
 
+pub(crate) use self::founders::ANY_FOUNDER;
+use self::founders::{ByName, Mismatch};
 use super::tls::clients::ClientAuthorities;
 use super::tls::read_ahead::READ_AHEAD_BYTES;
 use super::tls::{Certificate, Secured, acceptor, provider};
@@ -62,12 +67,11 @@ pub(crate) fn name(node: NodeId) -> String {
 pub(crate) struct NodeTls {
     /// Verifies client certificates when the client listener uses the node's certificate.
     clients: Arc<ClientAuthorities>,
-    /// The TLS configuration with the node's certificate, or `None` while it has none.
-    configured: RwLock<Option<TlsWithCertificate>>,
+    identities: RwLock<Identities>,
     requirements: Mutex<Requirements>,
 }
 
-/// The TLS requirements from the cluster map.
+/// The TLS requirements from the cluster map, and from a bootstrap.
 #[derive(Default)]
 struct Requirements {
     /// Whether connections without a certificate are refused.
@@ -76,21 +80,69 @@ struct Requirements {
     end: CancellationToken,
     /// The keys that are registered for nodes.
     keys: BTreeMap<NodeId, Vec<u8>>,
+    /// The nodes that have stored a certificate.
+    certified: BTreeSet<NodeId>,
+    /// Whether an initial voter has met a node that has finished the bootstrap.
+    has_met_finished_node: bool,
     /// When an unreachable node was last logged.
     warned: Option<Instant>,
 }
 
+/// The certificates that a node presents to other nodes.
+#[derive(Default)]
+struct Identities {
+    /// The certificate from the cluster's authority, or `None` while the node has none.
+    own: Option<CertifiedIdentity>,
+    /// The certificate of an initial voter, until all nodes have one from the cluster's authority.
+    founder: Option<CertifiedIdentity>,
+    /// Accepts the authorities of both certificates. `None` if the node has neither.
+    acceptor: Option<TlsAcceptor>,
+}
+
+/// A certificate with its key, and the authorities that its holder trusts.
 #[derive(Clone)]
-struct TlsWithCertificate {
-    acceptor: TlsAcceptor,
+struct CertifiedIdentity {
+    certificate: Arc<CertifiedKey>,
+    authorities: Vec<u8>,
     connector: TlsConnector,
-    /// The node's certificate, as clients are shown it.
-    clients: Arc<SingleCertAndKey>,
+}
+
+impl CertifiedIdentity {
+    fn new(credentials: &NodeCredentials) -> Result<Self, Error> {
+        let chain = vec![CertificateDer::from(credentials.certificate.clone())];
+        let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(credentials.key.der().to_vec()));
+        let certificate = Arc::new(CertifiedKey::from_der(chain, key, &provider())?);
+
+        let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
+        let client = client
+            .with_root_certificates(trusting(&credentials.authority)?)
+            .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&certificate))));
+        Ok(Self { certificate, authorities: credentials.authority.clone(), connector: connector(client) })
+    }
+}
+
+impl Identities {
+    fn new(own: Option<CertifiedIdentity>, founder: Option<CertifiedIdentity>) -> Result<Self, Error> {
+        let authorities =
+            Vec::from_iter(own.iter().chain(&founder).flat_map(|identity| &identity.authorities).copied());
+        if authorities.is_empty() {
+            return Ok(Self::default());
+        }
+
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(trusting(&authorities)?), provider());
+        // Joining nodes have no certificate yet. They may only call the RPCs that request one.
+        let verifier = verifier.allow_unauthenticated().build().map_err(|error| Error::General(error.to_string()))?;
+        let certificate = |identity: &CertifiedIdentity| Arc::clone(&identity.certificate);
+        let certificates = ByName { own: own.as_ref().map(certificate), founder: founder.as_ref().map(certificate) };
+        let server = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
+        let server = server.with_client_cert_verifier(verifier).with_cert_resolver(Arc::new(certificates));
+        Ok(Self { own, founder, acceptor: Some(acceptor(server, &["h2"])) })
+    }
 }
 
 impl NodeTls {
     pub(crate) fn new(clients: Arc<ClientAuthorities>) -> Self {
-        Self { clients, configured: RwLock::default(), requirements: Mutex::default() }
+        Self { clients, identities: RwLock::default(), requirements: Mutex::default() }
     }
 
     /// Uses these credentials for connections that begin from now on.
@@ -98,48 +150,62 @@ impl NodeTls {
         if credentials.certificate.is_empty() {
             return Ok(());
         }
-        let roots = Arc::new(trusting(&credentials.authority)?);
-        let chain = vec![CertificateDer::from(credentials.certificate.clone())];
-        let key = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(credentials.key.der().to_vec()));
-
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
-        // Joining nodes have no certificate yet. They may only call the RPCs that request one.
-        let verifier = verifier.allow_unauthenticated().build().map_err(|error| Error::General(error.to_string()))?;
-        let server = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
-        let server =
-            acceptor(server.with_client_cert_verifier(verifier).with_single_cert(chain.clone(), key())?, &["h2"]);
-
-        let clients = Arc::new(SingleCertAndKey::from(CertifiedKey::from_der(chain.clone(), key(), &provider())?));
-
-        let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
-        let client = client.with_root_certificates(roots).with_client_auth_cert(chain, key())?;
-        let configured = TlsWithCertificate { acceptor: server, connector: connector(client), clients };
-        *self.configured.write() = Some(configured);
+        let own = CertifiedIdentity::new(credentials)?;
+        let mut identities = self.identities.write();
+        *identities = Identities::new(Some(own), identities.founder.clone())?;
         Ok(())
     }
 
-    /// Whether the node has a certificate to authenticate with.
+    /// Ends all use of plaintext, and adds the credentials of an initial voter until the cluster requires its own
+    /// certificates. Call it before the node accepts or opens a connection.
+    pub(crate) fn begin_bootstrap(&self, founder: &NodeCredentials) -> Result<(), Error> {
+        let founder = CertifiedIdentity::new(founder)?;
+        self.requirements().are_required = true;
+        let mut identities = self.identities.write();
+        *identities = Identities::new(identities.own.clone(), Some(founder))?;
+        Ok(())
+    }
+
+    /// Whether this node still trusts the authority of the initial voters.
+    pub(crate) fn is_bootstrapping(&self) -> bool {
+        self.identities.read().founder.is_some()
+    }
+
+    /// Whether the other nodes have finished the bootstrap without giving this data directory a certificate.
+    pub(crate) fn has_missed_bootstrap(&self) -> bool {
+        let has_met_finished_node = self.requirements().has_met_finished_node;
+        has_met_finished_node && !self.has_certificate()
+    }
+
+    /// Whether the node has a certificate from the cluster's authority.
     pub(crate) fn has_certificate(&self) -> bool {
-        self.configured().is_some()
+        self.identities.read().own.is_some()
     }
 
     /// Applies the TLS requirements and node keys of a cluster map.
     pub(crate) fn follow(&self, map: &ClusterMap) {
         let certificates = &map.access.certificates;
+        if certificates.required && self.is_bootstrapping() {
+            let mut identities = self.identities.write();
+            *identities = Identities::new(identities.own.clone(), None).expect("the same identity was accepted before");
+        }
+
+        let are_required = certificates.required || self.is_bootstrapping();
         let mut requirements = self.requirements();
-        if certificates.required && !requirements.are_required {
+        if are_required && !requirements.are_required {
             requirements.end.cancel();
             requirements.end = CancellationToken::new();
         }
-        requirements.are_required = certificates.required;
+        requirements.are_required = are_required;
         requirements.keys = certificates.nodes.iter().map(|(node, known)| (*node, known.public_key.clone())).collect();
+        requirements.certified = certificates.nodes.keys().copied().filter(|node| certificates.has(*node)).collect();
     }
 
     /// Wraps the peer listener so that it accepts both TLS and plain connections.
     pub(crate) fn secure(self: &Arc<Self>, listener: Listener) -> Listener {
         let tls = Arc::clone(self);
         let secure = move |accepted: io::Result<Accepted>| {
-            let acceptor = tls.configured().map(|configured| configured.acceptor);
+            let acceptor = tls.identities.read().acceptor.clone();
             let requirements = tls.requirements();
             let end = requirements.end.child_token();
             if requirements.are_required {
@@ -171,32 +237,67 @@ impl NodeTls {
     ) -> io::Result<Accepted> {
         let acceptor = match operators {
             Some(certificate) => Some(self.clients.acceptor(certificate)),
-            None => self.configured().map(|configured| self.clients.acceptor(configured.clients)),
+            None => self.own().map(|own| self.clients.acceptor(Arc::new(SingleCertAndKey::from(own.certificate)))),
         };
         Ok(Secured::accept(accepted, acceptor.transpose()?, None))
     }
 
     /// The connector for TLS connections to other nodes, or `None` if this node has no certificate.
     pub(crate) fn connector(&self) -> Option<TlsConnector> {
-        self.configured().map(|configured| configured.connector)
+        self.own().map(|own| own.connector)
     }
 
-    fn configured(&self) -> Option<TlsWithCertificate> {
-        self.configured.read().clone()
+    fn own(&self) -> Option<CertifiedIdentity> {
+        self.identities.read().own.clone()
     }
 
     fn requirements(&self) -> MutexGuard<'_, Requirements> {
         self.requirements.lock()
     }
 
+    /// Connects to another node in the best way that both have in common.
+    async fn connect(&self, env: &dyn Env, address: &str, node: Option<NodeId>) -> io::Result<BoxIo> {
+        let key = node.and_then(|node| self.requirements().keys.get(&node).cloned());
+        let founder = self.identities.read().founder.as_ref().map(|founder| founder.connector.clone());
+        if let Some(connector) = self.connector() {
+            match encrypt(&connector, env.connect(address).await?, node, key.as_deref()).await {
+                Err(error) if founder.is_some() || self.allows_plaintext(node, &error) => {
+                    debug!(address, %error, "the node has no certificate of the cluster yet");
+                }
+                encrypted => return encrypted.inspect_err(|error| self.warn(address, error)),
+            }
+        }
+
+        let connection = env.connect(address).await?;
+        let Some(founder) = founder else { return Ok(connection) };
+        handshake(&founder, connection, ANY_FOUNDER.to_owned(), key.as_deref()).await.inspect_err(|error| {
+            let mismatch = Mismatch::of(error);
+            self.requirements().has_met_finished_node |= mismatch == Mismatch::Finished;
+            self.warn(address, &format_args!("{} ({error})", mismatch.explanation()));
+        })
+    }
+
+    /// Whether a failed handshake may mean that the node has no certificate yet, in a cluster that began open. A node
+    /// that answers with an alert does speak TLS.
+    fn allows_plaintext(&self, node: Option<NodeId>, error: &io::Error) -> bool {
+        let requirements = self.requirements();
+        let is_certified = node.is_some_and(|node| requirements.certified.contains(&node));
+        !requirements.are_required && !is_certified && !matches!(tls_error(error), Some(Error::AlertReceived(_)))
+    }
+
     /// Logs a rate-limited warning: an unreachable node is dialled several times a second.
-    fn warn(&self, address: &str, error: &io::Error) {
+    fn warn(&self, address: &str, error: &dyn Display) {
         let mut requirements = self.requirements();
         if requirements.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
             requirements.warned = Some(Instant::now());
             warn!(address, %error, "no TLS connection to another node");
         }
     }
+}
+
+/// The TLS error that has failed a handshake, unless the connection itself has failed.
+fn tls_error(error: &io::Error) -> Option<&Error> {
+    error.get_ref()?.downcast_ref()
 }
 
 /// An environment in which connections to other nodes are encrypted.
@@ -215,22 +316,10 @@ impl Env for EncryptedEnv {
     }
 
     fn connect_to_node(&self, address: &str, node: Option<NodeId>) -> BoxFuture<'static, io::Result<BoxIo>> {
-        let Some(connector) = self.tls.connector() else { return self.inner.connect(address) };
         let inner = Arc::clone(&self.inner);
         let tls = Arc::clone(&self.tls);
         let address = address.to_owned();
-        async move {
-            let connection = inner.connect(&address).await?;
-            let key = node.and_then(|node| tls.requirements().keys.get(&node).cloned());
-            match encrypt(&connector, connection, node, key.as_deref()).await {
-                Err(error) if !tls.requirements().are_required => {
-                    debug!(address, %error, "no TLS with this node yet");
-                    inner.connect(&address).await
-                }
-                encrypted => encrypted.inspect_err(|error| tls.warn(&address, error)),
-            }
-        }
-        .boxed()
+        async move { tls.connect(&*inner, &address, node).await }.boxed()
     }
 
     fn has_tls(&self) -> bool {
@@ -262,7 +351,10 @@ pub(crate) async fn encrypt(
     node: Option<NodeId>,
     key: Option<&[u8]>,
 ) -> io::Result<BoxIo> {
-    let name = node.map_or_else(|| ANY_NODE.to_owned(), name);
+    handshake(connector, io, node.map_or_else(|| ANY_NODE.to_owned(), name), key).await
+}
+
+async fn handshake(connector: &TlsConnector, io: BoxIo, name: String, key: Option<&[u8]>) -> io::Result<BoxIo> {
     let name = ServerName::try_from(name).map_err(io::Error::other)?;
     let mut stream = connector.connect(name, BufReader::with_capacity(READ_AHEAD_BYTES, io)).await?;
     stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES));

@@ -20,7 +20,9 @@ use super::{BrokerNode, ClientListeners, Runtimes, Sockets, StartError};
 use crate::control::membership::closing::AdminKey;
 use crate::control::membership::identity::{self, IdentityError};
 use crate::control::membership::readiness::Readiness;
-use crate::control::membership::{bootstrap, join, kafka_address, old_cluster, older_copy, skipped_ids, upgrade};
+use crate::control::membership::{
+    bootstrap, exposure, join, kafka_address, old_cluster, older_copy, skipped_ids, upgrade,
+};
 use crate::control::placement::reconcile::{self, Reconciler};
 use crate::features::blobs::engine::Blobs;
 use crate::features::schemas::engine::Validators;
@@ -57,8 +59,11 @@ pub(super) async fn start(
     let env: Arc<dyn Env> = Arc::new(ClusterTime::new(env));
 
     check_directory(&env, &storage, &config).await?;
+    let admin_key = security.begin_bootstrap(&*env, &storage, &config).await?;
     let config = join::settle(&env, &storage, config, &addresses, &security.node_tls).await?;
-    let Recovered { identity, map, admin_key, history } = recover(&storage, &config).await?;
+    // A node that has replaced a lost disk is no initial voter any more.
+    let admin_key = admin_key.filter(|_| config.is_voter());
+    let Recovered { identity, map, history } = recover(&storage, &config, admin_key.is_some()).await?;
     let settings = groups_config(&config, &identity);
     let runtime = runtimes.consensus.clone();
     let groups = RaftGroups::new(settings, Arc::clone(&env), storage.clone(), history.clone(), runtime)?;
@@ -77,8 +82,9 @@ pub(super) async fn start(
     startup.watch_for_failures(&storage, history);
     startup.open_replicas(&storage, &readiness).await?;
     super::tasks::start(&broker, &config, &runtimes, &readiness, &startup.alarm);
-    security.start_tasks(&tasks, &broker, admin_key.is_some(), &addresses).await?;
-    let closed = startup.serve_peers(&broker, peer, admin_key);
+    security.start_tasks(&tasks, &broker).await?;
+    let closed = startup.secure_cluster(admin_key);
+    startup.serve_peers(&broker, peer);
     startup.register(readiness.clone());
     let kafka_address = startup.publish_kafka_address(&addresses);
     info!(node = %config.node.id, cluster = config.cluster.name, client = addresses.client, peer = addresses.peer, "node started");
@@ -124,20 +130,21 @@ struct Recovered {
     identity: NodeIdentity,
     /// The cluster map that the last run saved. It is empty at the first start.
     map: ClusterMap,
-    /// The first administrator's key, if this node bootstraps a cluster with access control.
-    admin_key: Option<AdminKey>,
     history: StoreHistory,
 }
 
 /// Checks that the data directory is this node's, loads its state, and records this start in its history.
-async fn recover(storage: &Storage, config: &Settings) -> Result<Recovered, StartError> {
+async fn recover(storage: &Storage, config: &Settings, is_bootstrapping: bool) -> Result<Recovered, StartError> {
     let identity = identity::settle(storage, config).await?;
     let map = recovered_map(storage).await?;
-    let admin_key = AdminKey::load(config, &map)?;
-    if config.cluster.found && map.nodes.len() > 1 {
+    if !is_bootstrapping {
+        // A node that joins has only just learned its cluster's access mode.
+        exposure::check(config, &map)?;
+    }
+    if config.is_voter() && config.cluster.voters.len() == 1 && map.nodes.len() > 1 {
         warn!(
-            "cluster.found is no longer needed: replace it by cluster.join with other nodes of the cluster. If this node lost its disk, \
-             it would found a second cluster"
+            "other nodes have joined, so replace cluster.found or cluster.voters by cluster.join with their addresses. \
+             If this node lost its disk, it would bootstrap a second cluster"
         );
     }
 
@@ -145,7 +152,7 @@ async fn recover(storage: &Storage, config: &Settings) -> Result<Recovered, Star
     storage.limit_tail_caches(config.limits.tail_cache_bytes);
     let history = StoreHistory::begin(storage, identity.store_id, config.cluster.accept_older_data);
     let history = history.await.map_err(IdentityError::Storage)?;
-    Ok(Recovered { identity, map, admin_key, history })
+    Ok(Recovered { identity, map, history })
 }
 
 fn startup_config(config: &Settings, env: &dyn Env, addresses: &Addresses, store_id: u64) -> StartupConfig {
@@ -159,6 +166,7 @@ fn startup_config(config: &Settings, env: &dyn Env, addresses: &Addresses, store
         is_restored: config.cluster.accept_older_data,
         info,
         may_hold_upgrade: config.cluster.hold_upgrade,
+        exposed_listener: config.exposed_listener(),
         expires_without_subscriber: config.expire_without_subscriber,
         kafka_limits: config.kafka,
         tls_names: config.tls.names.clone(),
@@ -320,38 +328,30 @@ impl Startup<'_> {
         self.groups.set_peers(reconcile::peers(self.config.node.id, &self.config.cluster.voters, &map));
     }
 
-    /// Enables access control in a new cluster that has an administrator's key, and serves other nodes. The returned
-    /// token is cancelled once clients may be served.
-    fn serve_peers(&self, broker: &Arc<Broker>, listener: Listener, admin_key: Option<AdminKey>) -> CancellationToken {
+    /// Secures a new cluster that has an administrator's key. From then on, stops the node if it needs a secured cluster
+    /// and loses it. The returned token is cancelled once clients may be served.
+    fn secure_cluster(&self, admin_key: Option<AdminKey>) -> CancellationToken {
         let closed = CancellationToken::new();
-        // Only a single initial voter can delay its peer listener: several must reach each other to enable access
-        // control.
-        let peers_wait = admin_key.as_ref().is_some_and(AdminKey::is_alone);
-        match admin_key {
-            Some(key) => {
-                let cluster = Arc::clone(self.cluster);
-                let closed = closed.clone();
-                let alarm = self.alarm.clone();
-                self.tasks.spawn_once("first_administrator", async move {
-                    match key.close_cluster(cluster).await {
-                        Ok(()) => closed.cancel(),
-                        Err(error) => alarm.raise(NodeFailure::new(Reason::InvalidArgument, error.to_string())),
-                    }
-                });
-            }
-            None => closed.cancel(),
+        if admin_key.is_none() {
+            closed.cancel();
         }
-        let peers = crate::node::peer::serve(Arc::clone(broker), listener, self.groups.clone(), self.stopping.clone());
-        let may_serve = closed.clone();
-        let peers = async move {
-            if peers_wait {
-                may_serve.cancelled().await;
-            }
-            peers.await
-        };
-        self.tasks.spawn_once("peer_listener", served(peers, self.alarm.clone(), "listen.peer"));
 
+        let cluster = Arc::clone(self.cluster);
+        let may_serve = closed.clone();
+        let opened = async move {
+            if let Some(key) = admin_key {
+                key.close_cluster(&cluster).await;
+                may_serve.cancel();
+            }
+            exposure::opened(&cluster).await
+        };
+        self.tasks.spawn_once("access_mode", self.alarm.clone().raise_on(opened));
         closed
+    }
+
+    fn serve_peers(&self, broker: &Arc<Broker>, listener: Listener) {
+        let peers = crate::node::peer::serve(Arc::clone(broker), listener, self.groups.clone(), self.stopping.clone());
+        self.tasks.spawn_once("peer_listener", served(peers, self.alarm.clone(), "listen.peer"));
     }
 
     fn register(&self, readiness: Readiness) {

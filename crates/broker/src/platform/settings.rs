@@ -5,11 +5,13 @@ pub mod push_policy;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use quorate_consensus::DetectionSettings;
 use quorate_model::NodeId;
 
+pub(crate) use self::blobs::ENCRYPTED_COPIES_LEVEL;
 pub use self::blobs::{BlobSettings, BlobStore, StoredObject, TierLimits, TierSettings};
 
 /// The sections of a node's configuration that concern the broker.
@@ -68,6 +70,24 @@ impl Settings {
         self.cluster.voters.iter().any(|voter| voter.node == self.node.id)
     }
 
+    /// The first listener that other machines can reach; `None` if there is none, or `cluster.insecure` is set.
+    pub(crate) fn exposed_listener(&self) -> Option<ExposedListener> {
+        if self.cluster.insecure {
+            return None;
+        }
+
+        let listeners = [
+            ("listen.client", Some(&self.listen.client)),
+            ("listen.peer", Some(&self.listen.peer)),
+            ("listen.kafka", self.listen.kafka.as_ref()),
+            ("listen.metrics", self.listen.metrics.as_ref()),
+        ];
+        listeners.into_iter().find_map(|(setting, address)| {
+            let address = address.filter(|address| !is_loopback(address))?;
+            Some(ExposedListener { setting, address: address.clone() })
+        })
+    }
+
     /// Whether a data directory with the id `node`, which isn't the configured one, may belong to a node that has
     /// replaced the configured node after it lost its disk.
     #[must_use]
@@ -104,8 +124,8 @@ pub struct ClusterConfig {
     pub voters: Vec<Voter>,
     /// Peer addresses of an existing cluster to join, as an alternative to initial voters.
     pub join: Vec<String>,
-    /// Whether this node bootstraps a new cluster by itself.
-    pub found: bool,
+    /// Whether the node may listen beyond loopback in a cluster that isn't secured.
+    pub insecure: bool,
     /// File with the first administrator's API key. With it, a new cluster enforces access control from the start.
     pub admin_key_file: Option<PathBuf>,
     /// File with the invitation needed to join a closed cluster.
@@ -146,6 +166,27 @@ pub struct ListenConfig {
     pub kafka: Option<String>,
     /// HTTP for metrics and probes; `None`: not served.
     pub metrics: Option<String>,
+}
+
+/// A listener that other machines can reach.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExposedListener {
+    setting: &'static str,
+    address: String,
+}
+
+impl fmt::Display for ExposedListener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "other machines can reach {} ({})", self.setting, self.address)
+    }
+}
+
+/// Whether only this machine can reach `address`, which is `host:port`. No name but `localhost` counts, because any
+/// other may resolve differently at the next start.
+#[must_use]
+pub fn is_loopback(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    host == "localhost" || host.parse().is_ok_and(|host: IpAddr| host.to_canonical().is_loopback())
 }
 
 /// Section `tls`.

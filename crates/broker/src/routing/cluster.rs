@@ -35,7 +35,7 @@ use crate::platform::gate::Gate;
 use crate::platform::limits::{MAP_CATCH_UP, PEER_CALL_TIMEOUT};
 use crate::platform::metrics::Metrics;
 use crate::platform::partition::Partition;
-use crate::platform::settings::{KafkaLimits, Voter};
+use crate::platform::settings::{ExposedListener, KafkaLimits, Voter};
 use crate::routing::caller_limits::CallerLimits;
 
 /// The metadata group's name in errors and logs.
@@ -88,6 +88,8 @@ pub(crate) struct StartupConfig {
     pub(crate) kafka_limits: KafkaLimits,
     /// The node's `tls.names`.
     pub(crate) tls_names: Vec<String>,
+    /// The listener that other machines can reach, unless the node runs with `cluster.insecure`.
+    pub(crate) exposed_listener: Option<ExposedListener>,
     /// When the node started, in ms since 1970.
     pub(crate) started_ms: u64,
 }
@@ -268,6 +270,17 @@ impl Cluster {
     /// Whether a node answers, as far as this one knows.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
         node == self.node || self.router.groups().reachable(node)
+    }
+
+    /// Whether this node refuses other nodes that present no certificate.
+    pub(crate) fn requires_certificates(&self) -> bool {
+        // A bootstrap ends only after the map requires certificates, so this order leaves no gap between the two.
+        self.node_tls.is_bootstrapping() || self.map.current().access.certificates.required
+    }
+
+    /// Whether nothing that this node replicates to `node` crosses the network in plaintext.
+    pub(crate) fn is_link_private(&self, node: NodeId) -> bool {
+        node == self.node || self.node_tls.is_bootstrapping() || self.router.groups().is_encrypted(node)
     }
 
     /// Fails if the metadata group has lost its quorum. Its old leader would still accept a command, but never answer.

@@ -58,6 +58,7 @@ pub(crate) fn status(cluster: &Cluster, request: wire::GetNodeStatusRequest) -> 
         version: env!("CARGO_PKG_VERSION").to_owned(),
         feature_level: cluster.config.info.level,
         holds_upgrade: cluster.holds_upgrade(&map),
+        needs_secured_cluster: cluster.config.exposed_listener.is_some(),
         // `Broker` holds the state of the turn to stop, and the peer service fills it in before it answers another
         // node.
         stop_turn: wire::StopTurnState::Unspecified.into(),

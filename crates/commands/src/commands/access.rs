@@ -326,7 +326,7 @@ async fn warn_of_remaining_risks(access: &Access) -> Result<(), Failure> {
     let nodes: Vec<String> = settings.uncertified_nodes.iter().map(ToString::to_string).collect();
     if !nodes.is_empty() {
         notice!(
-            "note: peer listeners accept everybody until these nodes have certificates, which takes seconds once they run: {}",
+            "note: peer listeners accept everybody, and clients get no CA, until these nodes have certificates, which takes seconds once they run: {}",
             nodes.join(", ")
         );
     }

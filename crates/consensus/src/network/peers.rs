@@ -186,6 +186,10 @@ impl Peers {
         self.shared.cluster_id.store(cluster.get(), Ordering::Relaxed);
     }
 
+    pub(crate) fn is_encrypted(&self, node: NodeId) -> bool {
+        self.shared.state.lock().known.get(&node.get()).is_some_and(|known| known.peer.is_encrypted)
+    }
+
     /// Replaces the set of peers. Keeps the connections of peers whose address and encryption are unchanged.
     pub(crate) fn set(&self, peers: BTreeMap<NodeId, Peer>) {
         let mut state = self.shared.state.lock();

@@ -61,7 +61,7 @@ pub enum AccessRejected {
     NoAuthority,
     /// Nodes don't have the current certificates yet.
     #[error(
-        "the authority can't be changed before all nodes have the current certificates, which takes seconds once they run; these haven't: {}",
+        "some nodes don't have the current certificates yet, which takes seconds once they run: {}",
         nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     AuthorityNotKnown {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, access};
 use quorate_broker::identity::{self, IdentityError, lock_holder};
+use quorate_broker::node::{ExposureError, check_first_start};
 use quorate_broker::refuse_older_copy;
 use quorate_model::{NodeId, Reason};
 use quorate_storage::{
@@ -36,6 +37,9 @@ pub enum DataDirError {
     /// The directory belongs to another node or cluster, or is an older copy.
     #[error("{0}")]
     Foreign(#[from] IdentityError),
+    /// The directory is new, and the node would expose a cluster that isn't secured.
+    #[error(transparent)]
+    Exposure(#[from] ExposureError),
 }
 
 /// Returns warnings for listeners that can't be bound. They aren't errors, because this node may already be running.
@@ -100,7 +104,10 @@ fn contents(config: &Config) -> Result<String, DataDirError> {
     let dir = &config.node.data_dir;
     let shown = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());
     let shown = shown.display();
-    let Some(existing) = writable(dir)? else { return Ok(format!("{shown} will be created")) };
+    let Some(existing) = writable(dir)? else {
+        check_first_start(&config.for_broker())?;
+        return Ok(format!("{shown} will be created"));
+    };
 
     let found = match (recorded_damage(existing), peek_identity(existing)) {
         (Some(damage), _) | (_, Err(OpenError::Corrupt { detail: damage, .. }))
@@ -119,7 +126,10 @@ fn contents(config: &Config) -> Result<String, DataDirError> {
     }
 
     match found {
-        None => Ok(format!("{shown} has no data yet")),
+        None => {
+            check_first_start(&config.for_broker())?;
+            Ok(format!("{shown} has no data yet"))
+        }
         Some(found) => {
             let NodeIdentity { cluster, node, .. } = &found;
             if *node == NodeId::default() {

@@ -44,10 +44,10 @@ impl Reading {
     /// by a placeholder, so the result is usable only if no problem was recorded.
     fn sections(&mut self) -> Config {
         self.follow_host();
-        let found = self.found();
+        self.follow_found();
         let join = self.join();
         let node = self.node(&join);
-        let cluster = self.cluster(found, join);
+        let cluster = self.cluster(join);
         let listen = self.listen();
 
         let tls = self.tls();

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use quorate_broker::settings::is_loopback;
 use quorate_consensus::DetectionSettings;
 
 use super::units::Unit;
@@ -144,7 +145,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
             "cluster.replace_lost_disk: no effect, because no other node is configured; set cluster.join".to_owned(),
         );
     }
-    if voters == 1 && !cluster.found {
+    if voters == 1 {
         warnings.push("cluster.voters: one voter: when its disk is lost, the cluster is lost".to_owned());
     } else if voters.is_multiple_of(2) {
         warnings.push(format!("cluster.voters: {voters} voters survive no more failures than {} would", voters - 1));
@@ -213,8 +214,7 @@ impl Host {
         let host = host(address);
         match host.trim_matches(['[', ']']).parse::<IpAddr>() {
             Ok(address) if address.is_unspecified() => Self::Any,
-            Ok(address) if address.is_loopback() => Self::Loopback,
-            _ if host == "localhost" => Self::Loopback,
+            _ if is_loopback(address) => Self::Loopback,
             _ => Self::Other(host.to_owned()),
         }
     }

@@ -7,11 +7,12 @@ use quorate_model::meta::Sizes;
 use quorate_model::meta::hints::HintCommand;
 use quorate_model::meta::zones::ZonesChange;
 use quorate_model::{
-    BalanceTolerance, ClusterMap, GroupId, MetaCommand, NodeCommand, NodeId, ReplicaCommand, TopicName,
-    UnreachableNodes,
+    AccessRejected, BalanceTolerance, ClusterMap, GroupId, MetaCommand, MetaRejected, NodeCommand, NodeId,
+    ReplicaCommand, TopicName, UnreachableNodes,
 };
 use quorate_proto::v1;
 
+use crate::control::membership::authority;
 use crate::control::placement::replica_repair;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -62,6 +63,10 @@ impl Session {
             if let (Some(node), Some(state)) = (join.filter(|_| join == leave), self.cluster.map.current().group(group))
             {
                 replica_repair::check(&self.cluster, state, node).await?;
+            }
+            let known = join.filter(|node| self.cluster.map.current().nodes.contains_key(node));
+            if let Some(node) = known.filter(|node| authority::would_expose_key(&self.cluster, group, *node)) {
+                return Err(MetaRejected::from(AccessRejected::AuthorityNotKnown { nodes: vec![node] }).into());
             }
             MetaCommand::Hint(HintCommand::PinnedMove { group, join, leave })
         };

@@ -1,17 +1,24 @@
 //! The cluster's certificate authority: the leader of the metadata group creates it, and signs the certificates that
 //! nodes ask for.
+//!
+//! Raft replicates the authority's private key. While that would happen in plaintext, the leader creates a *temporary*
+//! authority, whose only purpose is to encrypt the connections between nodes. It then rotates to a lasting one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_model::access::{AccessMode, NodeCertificate, PrivateKey};
-use quorate_model::{CertificateCommand, ClusterMap, MetaCommand, NodeId, NodeInfo};
+use quorate_model::access::{AccessMode, Certificates, NodeCertificate, PrivateKey};
+use quorate_model::{
+    AccessChange, AccessCommand, AccessRejected, CertificateCommand, ClusterMap, GroupId, MetaCommand, MetaRejected,
+    NodeId, NodeInfo,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, date_time_ymd,
+    PKCS_ECDSA_P256_SHA256, PublicKeyData, SerialNumber, SignatureAlgorithm, date_time_ymd,
 };
 use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 use tracing::info;
+use x509_parser::parse_x509_certificate;
 
 use super::tls_names::is_certifiable;
 use crate::net::node_tls::{ANY_NODE, name};
@@ -19,39 +26,131 @@ use crate::platform::background::report;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::PEER_CALL_TIMEOUT;
-use crate::routing::cluster::Cluster;
+use crate::routing::cluster::{Cluster, METADATA_GROUP};
 use crate::routing::map::LeadersMaps;
 
-/// Signs pending certificate requests whenever this node leads the metadata group.
+/// The subject of every cluster's authority.
+const SUBJECT: &str = "Quorate cluster authority";
+
+/// The serial number that marks a temporary authority. Its subject can't, because all versions sign with [`SUBJECT`].
+const TEMPORARY_SERIAL: &[u8] = b"temporary";
+
+/// Does the authority's work whenever this node leads the metadata group.
 pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut maps = LeadersMaps::new(&cluster);
     loop {
         let map = maps.next().await;
-        if let Some(command) = next(&map) {
+        let are_links_private = map.nodes.keys().all(|node| cluster.is_link_private(*node));
+        if let Some(command) = next(&map, are_links_private).transpose() {
             report("", &propose(&cluster, command).await);
         }
     }
 }
 
-async fn propose(cluster: &Cluster, command: Result<CertificateCommand, rcgen::Error>) -> Result<(), ApiError> {
+async fn propose(cluster: &Cluster, command: Result<MetaCommand, rcgen::Error>) -> Result<(), ApiError> {
     let command = command.map_err(|error| ApiError::internal(format!("a certificate can't be made: {error}")))?;
-    if let CertificateCommand::Issue { node, .. } = &command {
+    if let MetaCommand::Certificates(CertificateCommand::Issue { node, .. }) = &command {
         info!(%node, "certificate signed");
     }
-    cluster.change(&MetaCommand::Certificates(command), Deadline::after(PEER_CALL_TIMEOUT)).await.map(drop)
+    cluster.change(&command, Deadline::after(PEER_CALL_TIMEOUT)).await.map(drop)
 }
 
 /// The authority's next command, if any. Once an authority exists, nodes get certificates in every access mode: a node
 /// with a certificate may not know yet that the mode is open again.
-fn next(map: &ClusterMap) -> Option<Result<CertificateCommand, rcgen::Error>> {
+fn next(map: &ClusterMap, are_links_private: bool) -> Result<Option<MetaCommand>, rcgen::Error> {
+    let certificates = &map.access.certificates;
     let Some(key) = map.authority_keys.first() else {
-        return (map.access.mode != AccessMode::Open).then(bootstrap);
+        if map.access.mode == AccessMode::Open {
+            return Ok(None);
+        }
+        let (authority, key) = if are_links_private { new_authority()? } else { temporary_authority()? };
+        return Ok(Some(MetaCommand::Certificates(CertificateCommand::Bootstrap { authority, key })));
     };
-    map.access.certificates.nodes.iter().find_map(|(node, known)| {
-        let hosts = hosts(map.nodes.get(node)?, map.kafka_address(*node), map.tls_names(*node));
-        let is_due = known.certificate.is_empty() || known.hosts != hosts;
-        is_due.then(|| sign(&map.access.certificates.authority, key, *node, &known.public_key, hosts))
-    })
+
+    for (node, known) in &certificates.nodes {
+        let Some(info) = map.nodes.get(node) else { continue };
+        let hosts = hosts(info, map.kafka_address(*node), map.tls_names(*node));
+        if known.certificate.is_empty() || known.hosts != hosts {
+            let issue = sign(&certificates.authority, key, *node, &known.public_key, hosts)?;
+            return Ok(Some(MetaCommand::Certificates(issue)));
+        }
+    }
+    if are_links_private && is_temporary(&certificates.authority) { replace_temporary(map) } else { Ok(None) }
+}
+
+/// The next step of the rotation from the temporary authority to a lasting one, once all nodes are ready for it.
+fn replace_temporary(map: &ClusterMap) -> Result<Option<MetaCommand>, rcgen::Error> {
+    let access = &map.access;
+    if !awaited_nodes(map).is_empty() {
+        return Ok(None);
+    }
+
+    let change = if access.certificates.other_authority.is_empty() {
+        let (authority, key) = new_authority()?;
+        AccessChange::AnnounceAuthority { authority, key }
+    } else {
+        AccessChange::ChangeAuthority
+    };
+    // A secured cluster accepts these commands only in an administrator's name, and always has an administrator.
+    let by = Vec::from_iter(access.grants.keys().find(|caller| access.is_administrator(caller)).cloned());
+    Ok(Some(MetaCommand::Access(AccessCommand { by, change })))
+}
+
+/// The nodes that have yet to store the current certificates.
+pub(crate) fn awaited_nodes(map: &ClusterMap) -> Vec<NodeId> {
+    map.nodes.keys().copied().filter(|node| map.access.certificates.awaits(*node)).collect()
+}
+
+/// The certificates (DER, one after another) that clients and new nodes have to trust. There are none until the nodes
+/// have stopped trusting a temporary authority.
+pub(crate) fn for_clients(certificates: &Certificates) -> Option<Vec<u8>> {
+    let Certificates { authority, other_authority, .. } = certificates;
+    let is_lasting = !authority.is_empty() && !is_temporary(authority) && !is_temporary(other_authority);
+    is_lasting.then(|| certificates.trusted())
+}
+
+/// Returns a current cluster map. If the cluster is about to get a lasting authority, this waits for it, so the map has
+/// either that or none.
+///
+/// # Errors
+/// If a node that is down holds the lasting authority up, or the deadline passes.
+pub(crate) async fn settled_map(cluster: &Cluster, deadline: Deadline) -> Result<Arc<ClusterMap>, ApiError> {
+    let is_settled = |map: &Arc<ClusterMap>| {
+        let certificates = &map.access.certificates;
+        for_clients(certificates).is_some()
+            || (certificates.authority.is_empty() && map.access.mode == AccessMode::Open)
+    };
+    let map = cluster.fresh_map(deadline).await;
+    if is_settled(&map) {
+        return Ok(map);
+    }
+
+    let nodes = Vec::from_iter(awaited_nodes(&map).into_iter().filter(|node| !cluster.is_up(*node)));
+    if !nodes.is_empty() {
+        return Err(MetaRejected::from(AccessRejected::AuthorityNotKnown { nodes }).into());
+    }
+    let mut maps = cluster.map.watch();
+    let missing = || ApiError::no_leader(METADATA_GROUP);
+    let map = deadline.limit(maps.wait_for(is_settled)).await.map_err(|_| missing())?.map_err(|_| missing())?;
+    Ok(Arc::clone(&map))
+}
+
+/// Whether a new replica of `group` on `node` could now get the authority's private key in plaintext. Such a move must
+/// not even begin: a node with an empty replica of the metadata relies on it, and could never get its certificate.
+pub(crate) fn would_expose_key(cluster: &Cluster, group: GroupId, node: NodeId) -> bool {
+    let map = cluster.map.current();
+    let may_have_key = map.access.mode != AccessMode::Open || !map.access.certificates.authority.is_empty();
+    group == GroupId::METADATA && may_have_key && cluster.env.has_tls() && !cluster.is_link_private(node)
+}
+
+fn is_temporary(authority: &[u8]) -> bool {
+    parse_x509_certificate(authority).is_ok_and(|(_, certificate)| certificate.raw_serial() == TEMPORARY_SERIAL)
+}
+
+/// Whether a certificate (DER) has the subject of a cluster's authority.
+pub(super) fn is_of_a_cluster(certificate: &[u8]) -> bool {
+    let Ok((_, certificate)) = parse_x509_certificate(certificate) else { return false };
+    certificate.subject().iter_common_name().any(|name| name.as_str().is_ok_and(|name| name == SUBJECT))
 }
 
 /// The names that a node's certificate covers: the hosts of its addresses, and its `tls.names`.
@@ -62,11 +161,23 @@ fn hosts(info: &NodeInfo, kafka_address: Option<&str>, names: &[String]) -> Vec<
     hosts.into_iter().filter(|host| is_certifiable(host)).collect()
 }
 
-fn authority() -> Result<CertificateParams, rcgen::Error> {
+pub(super) fn authority_params(subject: &str) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(Vec::new())?;
-    params.distinguished_name.push(DnType::CommonName, "Quorate cluster authority");
+    params.distinguished_name.push(DnType::CommonName, subject);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    set_no_expiry(&mut params);
+    Ok(params)
+}
+
+/// The parameters of a node's certificate for `name`, which also covers `other_names`.
+pub(super) fn node_params(name: &str, other_names: Vec<String>) -> Result<CertificateParams, rcgen::Error> {
+    let mut params = CertificateParams::new(Vec::from_iter([name.to_owned()].into_iter().chain(other_names)))?;
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.use_authority_key_identifier_extension = true;
+    set_no_expiry(&mut params);
     Ok(params)
 }
 
@@ -77,17 +188,20 @@ fn set_no_expiry(params: &mut CertificateParams) {
     params.not_after = date_time_ymd(9999, 12, 31);
 }
 
-fn bootstrap() -> Result<CertificateCommand, rcgen::Error> {
-    let (authority, key) = new_authority()?;
-    Ok(CertificateCommand::Bootstrap { authority, key })
-}
-
 /// A new authority: its certificate (DER) and its private key.
 pub(crate) fn new_authority() -> Result<(Vec<u8>, PrivateKey), rcgen::Error> {
+    with_random_key(&authority_params(SUBJECT)?)
+}
+
+fn temporary_authority() -> Result<(Vec<u8>, PrivateKey), rcgen::Error> {
+    let mut params = authority_params(SUBJECT)?;
+    params.serial_number = Some(SerialNumber::from_slice(TEMPORARY_SERIAL));
+    with_random_key(&params)
+}
+
+fn with_random_key(authority: &CertificateParams) -> Result<(Vec<u8>, PrivateKey), rcgen::Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-    let mut params = authority()?;
-    set_no_expiry(&mut params);
-    let certificate = params.self_signed(&key)?.der().to_vec();
+    let certificate = authority.self_signed(&key)?.der().to_vec();
     Ok((certificate, PrivateKey::new(key.serialize_der())))
 }
 
@@ -100,21 +214,16 @@ fn sign(
     hosts: Vec<String>,
 ) -> Result<CertificateCommand, rcgen::Error> {
     let key = KeyPair::try_from(&PrivatePkcs8KeyDer::from(authority_key.der()))?;
-    let names = [name(node), ANY_NODE.to_owned()].into_iter().chain(hosts.iter().cloned());
-    let mut params = CertificateParams::new(names.collect::<Vec<_>>())?;
-    params.distinguished_name.push(DnType::CommonName, name(node));
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    params.use_authority_key_identifier_extension = true;
-    set_no_expiry(&mut params);
-    let certificate = params.signed_by(&NodeKey(public_key), &Issuer::new(authority()?, key))?.der().to_vec();
+    let params = node_params(&name(node), [ANY_NODE.to_owned()].into_iter().chain(hosts.iter().cloned()).collect())?;
+    let issuer = Issuer::new(authority_params(SUBJECT)?, key);
+    let certificate = params.signed_by(&NodeKey(public_key), &issuer)?.der().to_vec();
     let public_key = public_key.to_vec();
     let signed = NodeCertificate { public_key, certificate, hosts, is_persisted: false };
     Ok(CertificateCommand::Issue { node, signed, authority: authority_certificate.to_vec() })
 }
 
 /// The public key of a node.
-struct NodeKey<'a>(&'a [u8]);
+pub(super) struct NodeKey<'a>(pub(super) &'a [u8]);
 
 impl PublicKeyData for NodeKey<'_> {
     fn der_bytes(&self) -> &[u8] {
@@ -160,7 +269,7 @@ mod tests {
         let mut map = ClusterMap::default();
         let node = NodeId::new(3);
         map.nodes.insert(node, info("broker-3"));
-        assert!(next(&map).is_none(), "an open cluster has no authority");
+        assert!(next(&map, true).unwrap().is_none(), "an open cluster has no authority");
 
         let (authority, key) = new_authority().unwrap();
         let (_, public_key) = new_key().unwrap();
@@ -174,6 +283,38 @@ mod tests {
         let access = Arc::make_mut(&mut map.access);
         access.certificates.nodes.insert(node, signed.clone());
         assert_eq!(node_of(&signed.certificate, &map), Some(node));
+    }
+
+    #[test]
+    fn an_authority_whose_key_travels_in_plaintext_is_never_given_to_clients() {
+        let mut map = ClusterMap::default();
+        Arc::make_mut(&mut map.access).mode = AccessMode::Observed;
+        let [temporary, lasting] = [false, true].map(|are_links_private| match next(&map, are_links_private) {
+            Ok(Some(MetaCommand::Certificates(CertificateCommand::Bootstrap { authority, .. }))) => authority,
+            other => panic!("no authority: {other:?}"),
+        });
+
+        let given = |authority: &[u8], other: &[u8]| {
+            let authority = authority.to_vec();
+            for_clients(&Certificates { authority, other_authority: other.to_vec(), ..Certificates::default() })
+        };
+        assert_eq!(given(&temporary, &[]), None);
+        assert_eq!(given(&temporary, &lasting), None);
+        assert_eq!(given(&lasting, &temporary), None);
+        assert_eq!(given(&lasting, &[]), Some(lasting));
+    }
+
+    #[test]
+    fn only_a_temporary_authority_is_rotated_and_only_over_encrypted_links() {
+        let rotates = |(authority, key): (Vec<u8>, PrivateKey), are_links_private| {
+            let mut map = ClusterMap::default();
+            map.authority_keys = vec![key];
+            Arc::make_mut(&mut map.access).certificates.authority = authority;
+            next(&map, are_links_private).unwrap().is_some()
+        };
+        assert!(rotates(temporary_authority().unwrap(), true));
+        assert!(!rotates(temporary_authority().unwrap(), false));
+        assert!(!rotates(new_authority().unwrap(), true));
     }
 
     #[tokio::test]

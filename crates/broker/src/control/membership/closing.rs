@@ -1,18 +1,17 @@
 //! Enforces access control from a new cluster's first start: no client is served until the cluster has an administrator
 //! and is in the `closed` mode.
 
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use quorate_model::access::{AccessMode, ApiKey, Caller, Grant, Pattern, Role};
 use quorate_model::{AccessChange, AccessCommand, ClusterMap, KeyName, MetaCommand, text};
 use tracing::{info, warn};
 
+use super::ca_file;
 use crate::access::caller::{KEY_PREFIX, hash, new_secret};
-use crate::net::node_tls::certificates_pem;
 use crate::platform::background::Pauses;
 use crate::platform::deadline::Deadline;
 use crate::platform::limits::{PEER_CALL_TIMEOUT, RETRY_PAUSE};
@@ -27,8 +26,11 @@ const ADMIN: &str = "admin";
 const SECRET_CHARACTERS_MIN: usize = 32;
 const SECRET_CHARACTERS_MAX: usize = 1_000;
 
-/// The CA certificate for clients, written next to the administrator's key file.
-const AUTHORITY_FILE: &str = "ca.pem";
+/// The file in the data directory for the key that a single node creates.
+const KEY_FILE: &str = "admin.key";
+
+/// A shell command that prints a new key.
+pub(super) const CREATE_KEY: &str = "echo qk_$(openssl rand -hex 32)";
 
 /// Why the key of the first administrator can't be used.
 #[derive(Debug, thiserror::Error)]
@@ -40,61 +42,54 @@ pub struct AdminKeyError {
 
 /// The key of the first administrator of a new cluster.
 pub(crate) struct AdminKey {
-    secret: String,
+    pub(crate) secret: String,
     file: PathBuf,
-    /// Whether this node is the only initial voter, and so creates the key and CA files.
-    is_alone: bool,
+}
+
+/// The file with the first administrator's key, if these settings would bootstrap a secured cluster.
+pub(super) fn key_file(config: &Settings) -> Option<PathBuf> {
+    if !config.is_voter() {
+        return None;
+    }
+    let is_implied = config.cluster.voters.len() == 1 && config.exposed_listener().is_some();
+    config.cluster.admin_key_file.clone().or_else(|| is_implied.then(|| config.node.data_dir.join(KEY_FILE)))
 }
 
 impl AdminKey {
-    /// Reads the configured key, or creates it if this node is the only initial voter. `None`: no key is configured,
-    /// the cluster isn't new, or the node isn't a voter.
-    pub(crate) fn load(config: &Settings, recovered: &ClusterMap) -> Result<Option<Self>, AdminKeyError> {
-        let Some(file) = config.cluster.admin_key_file.clone() else { return Ok(None) };
+    /// Reads the key with which this node bootstraps its cluster, or creates it if the node is the only initial voter.
+    /// Returns `None` if the settings bootstrap no secured cluster.
+    pub(crate) fn load(config: &Settings, saved: &ClusterMap) -> Result<Option<Self>, AdminKeyError> {
+        let Some(file) = key_file(config) else { return Ok(None) };
         let wrong = |why: String| AdminKeyError { file: file.clone(), why };
-        if !is_new(recovered) {
-            // With cluster.found the node accepts remote clients, which would expose an open cluster's data.
-            let is_exposed = config.cluster.found && is_open_and_in_use(recovered);
-            return if is_exposed { Err(wrong(OPEN.to_owned())) } else { Ok(None) };
-        }
-        if !config.is_voter() {
-            return Ok(None);
-        }
-        let is_alone = config.cluster.voters.len() == 1;
+        let may_create = config.cluster.voters.len() == 1 && saved.access.mode == AccessMode::Open;
         let secret = match fs::read(&file) {
             Ok(text) => parse(&text).map_err(wrong)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound && is_alone => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && may_create => {
                 let secret = new_secret(KEY_PREFIX).map_err(|error| wrong(error.message().to_owned()))?;
                 create(&file, &secret).map_err(|error| wrong(format!("can't be created: {error}")))?;
                 secret
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(wrong(format!(
-                    "doesn't exist. All founding nodes need the same key: create it on one of them with \
-                     `echo {KEY_PREFIX}$(openssl rand -hex 32) > {}`, and copy the file to the others",
+                    "doesn't exist. All nodes in cluster.voters need the same key: create it on one of them with \
+                     `{CREATE_KEY} > {}`, and copy the file to the others",
                     file.display()
                 )));
             }
             Err(error) => return Err(wrong(format!("can't be read: {error}"))),
         };
-        Ok(Some(Self { secret, file, is_alone }))
-    }
-
-    /// Whether this node is the only initial voter.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.is_alone
+        Ok(Some(Self { secret, file }))
     }
 
     /// Sets the access mode to `closed` unless another initial voter has, and waits until clients can connect with TLS.
-    /// Fails if the cluster is open and already in use.
-    pub(crate) async fn close_cluster(self, cluster: Arc<Cluster>) -> Result<(), AdminKeyError> {
+    pub(crate) async fn close_cluster(self, cluster: &Cluster) {
         cluster.gate.opened().await;
 
         let mut maps = cluster.map.watch();
         let mut pauses = Pauses::new(RETRY_PAUSE);
         loop {
             maps.mark_unchanged();
-            // The saved map may be stale: the cluster may have topics by now.
+            // Another initial voter may be further than this node's own map shows.
             let Some(map) = cluster.newest_map(Deadline::after(PEER_CALL_TIMEOUT)).await else { continue };
             let Some(change) = self.next(&map, cluster.env.wall_clock_ms()) else { break };
             let command = MetaCommand::Access(AccessCommand { by: vec![administrator()], change });
@@ -110,35 +105,22 @@ impl AdminKey {
             }
         }
 
-        let map = cluster.map.current();
-        if is_open_and_in_use(&map) {
-            return Err(AdminKeyError { file: self.file, why: OPEN.to_owned() });
-        }
-        if map.caller(&hash(&self.secret)).is_none() {
-            let why = "contains another key than that of the other founding nodes, which alone counts: copy theirs";
-            warn!("{}", AdminKeyError { file: self.file.clone(), why: why.to_owned() });
-        }
-
         // Clients can connect with TLS only once this node has its certificate.
         if cluster.env.has_tls() {
-            let node = cluster.node;
-            let certified = maps.wait_for(|map| map.access.certificates.has(node)).await;
-            let authority = certified.map(|map| map.access.certificates.authority.clone());
-            if let Ok(authority) = authority
-                && self.is_alone
-            {
-                self.save_authority(&authority);
-            }
+            let _ = maps.wait_for(|map| map.access.certificates.has(cluster.node)).await;
         }
-        info!(key_file = %self.file.display(), "the new cluster is closed: clients need a key from now on");
-        Ok(())
+        info!(
+            "the new cluster is secured: the administrator's key is in {}, and the CA's certificate in {}",
+            self.file.display(),
+            cluster.config.data_dir.join(ca_file::NAME).display()
+        );
     }
 
     /// Returns the next change towards the `closed` mode: the administrator's key, its grant, and then the mode itself.
-    /// Returns `None` if the cluster is closed already, or isn't new.
+    /// Returns `None` if the cluster is closed, or has been.
     fn next(&self, map: &ClusterMap, time_ms: u64) -> Option<AccessChange> {
         let access = &map.access;
-        if access.mode == AccessMode::Closed || !is_new(map) {
+        if access.mode == AccessMode::Closed || !access.certificates.authority.is_empty() {
             return None;
         }
         let name = KeyName::parse(ADMIN).expect("a valid name");
@@ -154,33 +136,10 @@ impl AdminKey {
         }
         Some(AccessChange::SetMode(AccessMode::Closed))
     }
-
-    fn save_authority(&self, authority: &[u8]) {
-        let file = self.file.with_file_name(AUTHORITY_FILE);
-        let created = OpenOptions::new().write(true).create_new(true).open(&file);
-        let written = created.and_then(|mut opened| opened.write_all(certificates_pem(authority).as_bytes()));
-        if let Err(error) = written {
-            warn!(%error, file = %file.display(), "the certificate for clients can't be written; `quorate access ca` prints it");
-        }
-    }
 }
 
 fn administrator() -> Caller {
     Caller::Key(KeyName::parse(ADMIN).expect("a valid name"))
-}
-
-/// Error text for a cluster that is open and in use.
-const OPEN: &str = "can't close a cluster that is in use, and this one is open: remove cluster.found and cluster.admin_key_file, and close it with \
-                    `quorate access mode closed` (docs/operating/security.md)";
-
-/// Whether a cluster has topics and has never left the `open` mode.
-fn is_open_and_in_use(map: &ClusterMap) -> bool {
-    map.access.mode == AccessMode::Open && map.access.certificates.authority.is_empty() && !map.topics.is_empty()
-}
-
-/// Whether a cluster has neither topics nor a certificate authority, according to this map.
-fn is_new(map: &ClusterMap) -> bool {
-    map.access.certificates.authority.is_empty() && map.topics.is_empty()
 }
 
 /// Extracts the API key from the content of a key file. The error never shows that content.
@@ -194,15 +153,17 @@ pub(super) fn parse(content: &[u8]) -> Result<String, String> {
     }
     Err(format!(
         "doesn't contain an API key: expected {KEY_PREFIX} and {SECRET_CHARACTERS_MIN} to {SECRET_CHARACTERS_MAX} letters and digits, \
-         such as `echo {KEY_PREFIX}$(openssl rand -hex 32)` prints"
+         such as `{CREATE_KEY}` prints"
     ))
 }
 
-/// Creates a file that its owner alone can read.
+/// Durably creates a file that its owner alone can read.
 fn create(file: &Path, secret: &str) -> io::Result<()> {
     let mut opened = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file)?;
     writeln!(opened, "{secret}")?;
-    opened.sync_all()
+    opened.sync_all()?;
+    // Without its directory entry, a power failure would lock everybody out of the new cluster.
+    File::open(file.canonicalize()?.parent().unwrap_or(file))?.sync_all()
 }
 
 #[cfg(test)]

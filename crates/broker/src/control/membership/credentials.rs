@@ -5,9 +5,10 @@ use std::sync::Arc;
 use quorate_model::access::NodeCredentials;
 use quorate_model::{CertificateCommand, ClusterMap, MetaCommand};
 use quorate_storage::Storage;
-use tracing::info;
+use tracing::{info, warn};
 
-use super::authority::new_key;
+use super::authority::{for_clients, new_key};
+use super::ca_file;
 use super::identity::IdentityError;
 use super::tls_names;
 use crate::platform::background::{Pauses, report};
@@ -36,9 +37,15 @@ impl Credentials {
     pub(crate) async fn run(mut self) {
         let mut maps = self.cluster.map.watch();
         let mut pauses = Pauses::new(RETRY_PAUSE);
+        let mut written = Vec::new();
         loop {
             let map = Arc::clone(&maps.borrow_and_update());
-            self.cluster.node_tls.follow(&map);
+            // The file precedes the node's certificate, so it exists once a new cluster serves clients.
+            if let Some(authorities) = for_clients(&map.access.certificates).filter(|current| *current != written) {
+                self.write_ca_file(&authorities);
+                written = authorities;
+            }
+
             let done = self.advance(&map).await;
             report("", &done);
             if done.is_ok() {
@@ -49,6 +56,14 @@ impl Credentials {
                 changed = maps.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(jittered(pause)), if done.is_err() => {}
             }
+        }
+    }
+
+    fn write_ca_file(&self, authorities: &[u8]) {
+        let data_dir = &self.cluster.config.data_dir;
+        if let Err(error) = ca_file::write(data_dir, authorities) {
+            let file = data_dir.join(ca_file::NAME);
+            warn!(%error, file = %file.display(), "the CA's certificate can't be written; `quorate access ca` prints it");
         }
     }
 

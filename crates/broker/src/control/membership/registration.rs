@@ -23,6 +23,11 @@ use crate::routing::cluster::{Cluster, METADATA_GROUP};
 use crate::routing::map::{ask, jittered};
 use crate::routing::peers::Traffic;
 
+/// The error of an initial voter whose data directory is newer than its secured cluster.
+const MISSED_BOOTSTRAP: &str = "the other nodes in cluster.voters already belong to a cluster, which doesn't know this data directory. \
+     To replace a lost disk, set cluster.replace_lost_disk, cluster.ca_file, and cluster.admin_key_file to an \
+     administrator's key. Or join with an invitation (`quorate node invite`)";
+
 /// The id and details with which a node registers.
 #[derive(Clone)]
 pub(crate) struct Registrant {
@@ -62,6 +67,9 @@ async fn register_until_answered(cluster: &Cluster, node: &Registrant) -> Result
                 return Err(NodeFailure::new(error.reason(), error.message()));
             }
             Err(error) => debug!(reason = %error.reason(), "not registered yet; trying again"),
+        }
+        if cluster.node_tls.has_missed_bootstrap() {
+            return Err(NodeFailure::new(Reason::CertificateRequired, MISSED_BOOTSTRAP));
         }
         // Peers refuse Raft traffic from an unknown disk, so a node whose disk was replaced would wait for ever. Their
         // maps show the reason.

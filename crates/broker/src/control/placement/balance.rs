@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tracing::{debug, info};
 
 use self::waiting::ImbalanceTimer;
-use crate::control::membership::old_cluster;
+use crate::control::membership::{authority, old_cluster};
 use crate::platform::background::{Background, Wake, report};
 use crate::platform::deadline::Deadline;
 use crate::platform::limits::{BALANCE_PERIOD, MOVES_AT_ONCE, REQUEST_TIME_MAX};
@@ -108,7 +108,8 @@ impl Balancer {
             }
             if let Some(node) = join {
                 let arrivals = joining.entry(node).or_insert(0);
-                if *arrivals >= MOVES_AT_ONCE || !self.cluster.is_up(node) {
+                let is_ready = self.cluster.is_up(node) && !authority::would_expose_key(&self.cluster, group, node);
+                if *arrivals >= MOVES_AT_ONCE || !is_ready {
                     continue;
                 }
                 *arrivals += 1;

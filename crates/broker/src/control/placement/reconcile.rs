@@ -114,6 +114,8 @@ impl Reconciler {
 
     /// Passes the map's nodes, id and feature level to the rest of the node.
     fn announce(&self, map: &ClusterMap) {
+        // TLS comes first, so that a connection which replaces a plaintext one can't fall back to plaintext.
+        self.cluster.node_tls.follow(map);
         self.cluster.peers.learn(map, self.cluster.node);
         self.groups.raise_level(map.writable_level());
         map.id.into_iter().for_each(|id| self.groups.identify(id));
@@ -148,7 +150,11 @@ impl Reconciler {
         if kept.as_ref() == Some(&current) && !deletes {
             return true;
         }
-        let failure = self.storage.save_cluster_map(map.encode()).await.err().map(|error| error.to_string());
+        let mut saved = self.storage.save_cluster_map(map.encode()).await;
+        if saved.is_ok() && map.access.certificates.required {
+            saved = self.storage.set_bootstrapping(false).await;
+        }
+        let failure = saved.err().map(|error| error.to_string());
         report_cause(&"saving the cluster map", failure.as_deref());
         if failure.is_some() {
             return false;

@@ -7,20 +7,21 @@ use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 use x509_parser::parse_x509_certificate;
 
-use crate::control::membership::authority::new_authority;
+use crate::control::membership::authority::{new_authority, settled_map};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::routing::map::own_maps;
 use crate::session::Session;
 
 impl Session {
-    /// Returns the certificate authority that signs the nodes' certificates according to `map`, with its private key.
+    /// Returns the certificate authority that signs the nodes' certificates, with its private key.
     pub(super) async fn export_authority(
         &self,
         map: &ClusterMap,
         deadline: Deadline,
     ) -> Result<v1::CertificateAuthority, ApiError> {
         self.check_administrator(map)?;
+        let map = settled_map(&self.cluster, deadline).await?;
         let certificate = &map.access.certificates.authority;
         if certificate.is_empty() {
             let text = "with_ca: the cluster has no certificate authority, because it was never observed or closed";
@@ -55,6 +56,8 @@ impl Session {
             let text = "command: expected the certificate and the private key of a cluster's certificate authority";
             return Err(ApiError::new(Reason::InvalidArgument, text).with("field", &"command"));
         }
+        map = settled_map(&self.cluster, deadline).await?;
+        self.check_certified(&map)?;
         self.audit("access.ca.import", "", String::new(), deadline).await?;
         if map.access.certificates.authority.is_empty() {
             let first = CertificateCommand::Bootstrap { authority: certificate.to_vec(), key: key.clone() };

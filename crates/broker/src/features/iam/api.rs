@@ -7,20 +7,23 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_model::access::{AccessMode, ApiKey, Caller as Identity, Grant, Pattern, Permission, QuotaScope, Role};
-use quorate_model::{AccessChange, AccessCommand, KeyName, MetaCommand, MetaReply, NodeId, Reason};
+use quorate_model::{
+    AccessChange, AccessCommand, AccessRejected, ClusterMap, KeyName, MetaCommand, MetaRejected, MetaReply, NodeId,
+    Reason,
+};
 use quorate_proto::internal::GetRefusalsRequest;
 use quorate_proto::v1;
 
 use crate::access::caller::{Caller, KEY_PREFIX, hash, hide_keys, new_secret};
 use crate::access::quotas::amounts;
 use crate::access::refusals::merged;
-use crate::control::membership::authority::new_authority;
+use crate::control::membership::authority::{for_clients, new_authority, settled_map};
+use crate::control::membership::exposure;
 use crate::control::membership::invitation::Invitation;
 use crate::net::node_tls::certificates_pem;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::PEER_CALL_TIMEOUT;
-use crate::routing::cluster::METADATA_GROUP;
 use crate::routing::peers::Traffic;
 use crate::routing::status::status_of;
 use crate::session::Session;
@@ -71,6 +74,9 @@ unary_operations! {
 impl Session {
     /// Commits an access change, and waits until all reachable nodes have it.
     pub(crate) async fn change_access(&self, change: AccessChange, deadline: Deadline) -> Result<(), ApiError> {
+        if let AccessChange::SetMode(mode) = change {
+            exposure::check_new_mode(&self.cluster, mode).await?;
+        }
         self.refresh_unknown_key().await;
         let by = self.caller.identities(&self.cluster.map.current()).into_owned();
         let adds =
@@ -163,16 +169,9 @@ impl Session {
 
     /// The CA certificate that new nodes trust. It is created shortly after the cluster is first observed or closed.
     async fn authority(&self, deadline: Deadline) -> Result<Vec<u8>, ApiError> {
-        let map = self.cluster.fresh_map(deadline).await;
-        if map.access.certificates.authority.is_empty() && map.access.mode == AccessMode::Open {
-            let text = "the cluster was never closed: nodes join it without an invitation";
-            return Err(ApiError::new(Reason::InvitationNotNeeded, text));
-        }
-        let mut maps = self.cluster.map.watch();
-        let there = maps.wait_for(|map| !map.access.certificates.authority.is_empty());
-        let missing = || ApiError::no_leader(METADATA_GROUP);
-        let map = deadline.limit(there).await.map_err(|_| missing())?.map_err(|_| missing())?;
-        Ok(map.access.certificates.trusted())
+        let map = settled_map(&self.cluster, deadline).await?;
+        let text = "the cluster was never closed: nodes join it without an invitation";
+        for_clients(&map.access.certificates).ok_or_else(|| ApiError::new(Reason::InvitationNotNeeded, text))
     }
 
     async fn handle_rotate_authority(
@@ -180,9 +179,11 @@ impl Session {
         request: v1::RotateAuthorityRequest,
         deadline: Deadline,
     ) -> Result<v1::RotateAuthorityResponse, ApiError> {
+        let map = settled_map(&self.cluster, deadline).await?;
         let change = if request.finish {
             AccessChange::ChangeAuthority
         } else {
+            self.check_certified(&map)?;
             let made = new_authority().map_err(|error| ApiError::internal(format!("the new authority: {error}")));
             let (authority, key) = made?;
             AccessChange::AnnounceAuthority { authority, key }
@@ -190,6 +191,17 @@ impl Session {
         self.change_access(change, deadline).await?;
         let trusted = self.cluster.map.current().access.certificates.trusted();
         Ok(v1::RotateAuthorityResponse { authority: certificates_pem(&trusted) })
+    }
+
+    /// Fails while a node lacks its first certificate, because the key of a next authority could then travel to it or
+    /// from it in plaintext.
+    pub(crate) fn check_certified(&self, map: &ClusterMap) -> Result<(), ApiError> {
+        let certificates = &map.access.certificates;
+        let nodes = Vec::from_iter(map.nodes.keys().copied().filter(|node| !certificates.has(*node)));
+        if nodes.is_empty() || certificates.authority.is_empty() || self.cluster.requires_certificates() {
+            return Ok(());
+        }
+        Err(MetaRejected::from(AccessRejected::AuthorityNotKnown { nodes }).into())
     }
 
     /// Lists the refusals that all nodes remember, and the nodes that don't answer.
@@ -261,7 +273,7 @@ impl Session {
             mode: mode(map.access.mode).into(),
             keys: keys.collect(),
             grants: grants.collect(),
-            authority: certificates_pem(&certificates.trusted()),
+            authority: certificates_pem(&for_clients(certificates).unwrap_or_default()),
             uncertified_node_ids: uncertified.map(|node| node.get()).collect(),
             quotas,
             quota_use,

@@ -145,7 +145,7 @@ impl PeerService {
             return Ok(wire::JoinResponse::default());
         }
         let node = Some(wire::RegisterRequest { node_id: 0, ..node });
-        if !map.access.certificates.required && request.secret.is_empty() {
+        if !self.cluster.requires_certificates() && request.secret.is_empty() {
             return self.join_here(wire::JoinRequest { node, has_joined: false }).await;
         }
         let Some(caller) = administrator else {

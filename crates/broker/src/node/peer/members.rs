@@ -1,5 +1,5 @@
-//! Restricts the peer listener to cluster members, once all of them have certificates. Nodes of another cluster are
-//! always refused.
+//! Restricts the peer listener to cluster members: from its first connection if the cluster is bootstrapped secured, and
+//! otherwise once all members have certificates. Nodes of another cluster are always refused.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -63,7 +63,10 @@ impl MembersOnly {
                 connection.into_iter().for_each(|connection| connection.set_node(node));
                 Ok(Some(CertifiedNode(node)))
             }
-            _ if !map.access.certificates.required || ENROLLING.contains(&request.uri().path()) => Ok(None),
+            _ if ENROLLING.contains(&request.uri().path()) => Ok(None),
+            // The handshake has verified the certificate, but the cluster hasn't registered all keys yet.
+            Some(None) if !map.access.certificates.required => Ok(None),
+            None if !self.0.requires_certificates() => Ok(None),
             Some(None) => Err(NonMember::Unregistered(certificate.unwrap_or_default().to_vec())),
             None => Err(NonMember::Unknown),
         }

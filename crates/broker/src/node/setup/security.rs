@@ -6,17 +6,17 @@ use quorate_consensus::Env;
 use quorate_storage::Storage;
 
 use super::recovered_map;
-use crate::access::openness;
 use crate::access::tokens::Tokens;
-use crate::control::membership::authority;
+use crate::control::membership::closing::AdminKey;
 use crate::control::membership::credentials::{self, Credentials};
 use crate::control::membership::identity::IdentityError;
+use crate::control::membership::{authority, exposure, founders};
 use crate::net::node_tls::{EncryptedEnv, NodeTls};
 use crate::net::tls::ClientTls;
 use crate::net::tls::clients::ClientAuthorities;
 use crate::node::{Sockets, StartError};
 use crate::platform::background::Background;
-use crate::platform::settings::{Addresses, Settings};
+use crate::platform::settings::Settings;
 use crate::session::broker::Broker;
 
 /// The certificates and keys with which a node encrypts its connections and identifies its callers.
@@ -70,15 +70,30 @@ impl Security {
         Ok((env, sockets))
     }
 
-    /// Starts the tasks that keep the certificates and keys up to date, and the one that warns of an open cluster. A
-    /// node that `has_admin_key` is about to close its cluster, so it needs no such warning.
-    pub(super) async fn start_tasks(
+    /// Begins or resumes the bootstrap of a secured cluster, and returns its administrator's key. Any other node that
+    /// may not run where it listens is refused here, before it has changed its data directory.
+    pub(super) async fn begin_bootstrap(
         &self,
-        tasks: &Background,
-        broker: &Broker,
-        has_admin_key: bool,
-        addresses: &Addresses,
-    ) -> Result<(), StartError> {
+        env: &dyn Env,
+        storage: &Storage,
+        config: &Settings,
+    ) -> Result<Option<AdminKey>, StartError> {
+        let saved = recovered_map(storage).await?;
+        let has_begun = storage.is_bootstrapping().await.map_err(IdentityError::Storage)?;
+        let may_bootstrap = saved.version == 0 || (has_begun && !saved.access.certificates.required);
+        let admin_key = if may_bootstrap { AdminKey::load(config, &saved)? } else { None };
+        match &admin_key {
+            Some(key) if env.has_tls() => founders::require_key(&self.node_tls, storage, &key.secret).await?,
+            Some(_) => {}
+            None => exposure::check(config, &saved)?,
+        }
+
+        storage.set_bootstrapping(admin_key.is_some()).await.map_err(IdentityError::Storage)?;
+        Ok(admin_key)
+    }
+
+    /// Starts the tasks that keep the certificates and keys up to date.
+    pub(super) async fn start_tasks(&self, tasks: &Background, broker: &Broker) -> Result<(), StartError> {
         let cluster = &broker.cluster;
         if let Some(tls) = &self.client_tls {
             tls.start_reloading(tasks);
@@ -92,12 +107,6 @@ impl Security {
             tasks.behind(&cluster.gate).spawn("certificate_authority", Arc::clone(cluster), authority::run);
         }
 
-        if !has_admin_key {
-            let context = (Arc::clone(cluster), Arc::clone(&broker.access), addresses.client.clone());
-            tasks.spawn("open_warning", context, |(cluster, access, address)| {
-                openness::warn_if_open(cluster, access, address)
-            });
-        }
         if let Some(tokens) = &self.tokens {
             tasks.spawn("token_key_reload", Arc::clone(tokens), Tokens::follow);
         }

@@ -48,8 +48,9 @@ async fn wait_for_certificate(access: &Access, time_limit: Duration) -> Result<S
             return Ok(certificate);
         }
         if settings.mode == Some(AccessMode::Open) || Instant::now() >= deadline {
-            return Err(Failure::new("the cluster has no certificates of its own yet")
-                .advise("it gets them within seconds after `quorate access mode observed`"));
+            return Err(Failure::new("the cluster has no certificates of its own yet").advise(
+                "it gets them within seconds after `quorate access mode observed`, once all nodes are running",
+            ));
         }
         sleep(POLL_INTERVAL).await;
     }

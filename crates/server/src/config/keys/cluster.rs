@@ -78,18 +78,27 @@ pub(super) const KEYS: &[Key] = &[
         name: "cluster.found",
         kind: Kind::Choice(&["false", "true"]),
         default: Some("false"),
-        about: "Found a new cluster with this node alone, which is closed from the start; other nodes join it. Replaces node.id \
-                and cluster.voters. The first administrator's key is written to admin.key in node.data_dir, and the certificate \
-                that clients have to trust to ca.pem. Once other nodes have joined, set cluster.join instead: a node that has \
-                lost its disk would otherwise found a second cluster.",
+        about: "Bootstrap a secured cluster with this node alone, also on loopback; other nodes join it. Short for \
+                node.id=1, this node as the only one in cluster.voters, and admin.key in node.data_dir as \
+                cluster.admin_key_file. Once other nodes have joined, set cluster.join instead: a node that has lost \
+                its disk would otherwise bootstrap a second cluster.",
     },
     Key {
         name: "cluster.admin_key_file",
         kind: Kind::Text,
         default: Some(""),
-        about: "File with the API key of the first administrator. A new cluster whose founding nodes (cluster.voters) all have the \
-                same key is closed before it serves the first client. Clusters that have topics, or were closed before, aren't \
-                changed. Empty: a new cluster is open, unless cluster.found is set.",
+        about: "File with the API key of the first administrator, with which a new cluster is secured from its first \
+                connection. All nodes in cluster.voters need the same key; a single one creates the file. An existing \
+                cluster isn't changed. Empty: a single node that other machines can reach uses admin.key in \
+                node.data_dir.",
+    },
+    Key {
+        name: "cluster.insecure",
+        kind: Kind::Choice(&["false", "true"]),
+        default: Some("false"),
+        about: "Let this node listen beyond loopback while the cluster is open or observed, so that anybody who reaches \
+                it can read and delete everything. It turns nothing off in a secured cluster. false: such a node \
+                refuses to run.",
     },
     Key {
         name: "cluster.replace_lost_disk",

@@ -35,20 +35,18 @@ impl Reading {
         }
     }
 
-    /// Returns whether this node bootstraps a cluster with access control enforced. It is then the first node and the
-    /// only initial voter.
-    pub(super) fn found(&mut self) -> bool {
+    /// Derives the settings of a secured cluster's only initial voter from `cluster.found`.
+    pub(super) fn follow_found(&mut self) {
         const FOUND: &str = "cluster.found";
         if self.choice(FOUND) != "true" {
-            return false;
+            return;
         }
         let written = |reading: &Self, name| reading.layers.get(name).map(|it| it.text.clone()).unwrap_or_default();
         for other in ["cluster.voters", "cluster.join"] {
             if !written(self, other).is_empty() {
                 let why =
                     format!("can't be combined with {other}: with it, this node founds a cluster that others join");
-                self.contradiction(FOUND, &why);
-                return true;
+                return self.contradiction(FOUND, &why);
             }
         }
         let advertised = Some(written(self, "node.peer_address")).filter(|address| !address.is_empty());
@@ -57,7 +55,6 @@ impl Reading {
         self.layers.set_derived("cluster.voters", format!("{}={address}", written(self, "node.id")), FOUND);
         let key_file = PathBuf::from(written(self, "node.data_dir")).join("admin.key");
         self.layers.set_derived("cluster.admin_key_file", key_file.display().to_string(), FOUND);
-        true
     }
 
     pub(super) fn join(&mut self) -> Vec<String> {
@@ -80,7 +77,7 @@ impl Reading {
         }
     }
 
-    pub(super) fn cluster(&mut self, found: bool, join: Vec<String>) -> ClusterConfig {
+    pub(super) fn cluster(&mut self, join: Vec<String>) -> ClusterConfig {
         let voters = if self.is_read("cluster.voters", &join) { self.voters() } else { Vec::new() };
         if !join.is_empty() && !voters.is_empty() {
             self.contradiction(
@@ -103,7 +100,7 @@ impl Reading {
             name,
             voters,
             join,
-            found,
+            insecure: self.choice("cluster.insecure") == "true",
             admin_key_file,
             invitation_file,
             heal_after_ms,
