@@ -1,66 +1,18 @@
-//! A cluster that is closed from its first start, as docs/operating/security.md describes it.
+//! A cluster that is secured from its first start, as docs/operating/security.md describes it.
 
 #![allow(clippy::unwrap_used)]
 
-use std::fs::{self, File};
+mod exposure;
+mod plaintext;
+mod server;
+mod tapped;
+mod voters;
+
+use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::process::Child;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use serde_json::Value;
-
+use self::server::{Server, any_port};
 use crate::support::{User, eventually, finish};
-
-/// A standalone node that logs to a file, killed on drop.
-struct Server {
-    process: Child,
-    log: PathBuf,
-}
-
-/// Returns settings that make a node listen on free ports.
-fn any_port() -> [String; 3] {
-    ["client", "peer", "metrics"].map(|name| format!("listen.{name}=127.0.0.1:0"))
-}
-
-impl Server {
-    /// Starts a node that this machine reaches as 127.0.0.1, on free ports.
-    fn start(user: &User, data: &Path, options: &[&str]) -> Server {
-        let data_dir = format!("node.data_dir={}", data.display());
-        let any_port = any_port();
-        let mut line = vec!["server", "--host", "127.0.0.1", "--set", "log.format=json", "--set", &data_dir];
-        line.extend(any_port.iter().flat_map(|setting| ["--set", setting]));
-        line.extend(options);
-        let log = data.with_extension("log");
-        let mut command = user.command(&line);
-        command.stdout(File::create(&log).unwrap()).stderr(File::options().append(true).open(&log).unwrap());
-        Server { process: command.spawn().unwrap(), log }
-    }
-
-    /// Waits for the node's startup log line, and returns an address from it.
-    fn address(&self, field: &str) -> String {
-        eventually("the node logs its addresses", || {
-            let log = fs::read_to_string(&self.log).unwrap();
-            let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-            let started = lines.into_iter().find(|line| line.to_string().contains("node started"))?;
-            Some(started.get("fields").unwrap_or(&started)[field].as_str()?.to_owned())
-        })
-    }
-
-    fn stop(mut self) {
-        kill(Pid::from_raw(i32::try_from(self.process.id()).unwrap()), Signal::SIGTERM).unwrap();
-        assert!(self.process.wait().unwrap().success());
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // Both calls may fail if the process has exited already.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
 
 #[test]
 fn access_control_can_be_enforced_from_a_clusters_first_start() {
@@ -147,7 +99,7 @@ fn initial_voters_of_an_access_controlled_cluster_need_the_same_key() {
         let line: Vec<&str> = ["server"].into_iter().chain(settings.iter().map(String::as_str)).collect();
         user.run(&line)
     };
-    start(&key).fails(1, &["cluster.admin_key_file", &key, "All founding nodes need the same key", "openssl rand"]);
+    start(&key).fails(1, &["cluster.admin_key_file", &key, "need the same key", "openssl rand"]);
     fs::write(&key, "hunter2\n").unwrap();
     let result = start(&key)
         .fails(1, &["cluster.admin_key_file", "doesn't contain an API key", "32 to 1000 letters and digits"]);

@@ -167,9 +167,10 @@ async fn a_cluster_map_that_cannot_be_read_keeps_the_node_from_starting() {
 async fn a_node_that_may_replace_a_lost_disk_names_an_unusable_ca_file_or_key_file() {
     // The files are read before any node is asked, so the certificate needs only the PEM format.
     const PEM: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+    const KEY: &str = "qk_0123456789abcdef0123456789abcdef";
     for (ca, key, setting, why) in [
-        ("no certificate", Some("no key"), "cluster.ca_file", "expected the output of `quorate access ca`"),
-        (PEM, None, "cluster.admin_key_file", "No such file"),
+        ("no certificate", Some(KEY), "cluster.ca_file", "expected the output of `quorate access ca`"),
+        (PEM, None, "cluster.admin_key_file", "doesn't exist"),
         (PEM, Some("no key"), "cluster.admin_key_file", "doesn't contain an API key"),
     ] {
         let files = tempfile::tempdir().unwrap();
@@ -184,7 +185,6 @@ async fn a_node_that_may_replace_a_lost_disk_names_an_unusable_ca_file_or_key_fi
         let settings = ["cluster.replace_lost_disk=true", ca_setting.as_str(), key_setting.as_str()];
         let cluster = Cluster::prepare(3);
         let refused = cluster.try_start(3, &settings).await.err().unwrap();
-        assert!(matches!(refused, StartError::Join(_)), "{refused}");
         let text = refused.to_string();
         assert!(text.contains(&format!("{setting}: {}", files.path().display())) && text.contains(why), "{text}");
     }

@@ -190,6 +190,8 @@ fn configured(node: u64, scale: &Scale, membership: impl IntoIterator<Item = Str
         format!("listen.client={}", client_address(node)),
         format!("listen.peer={}", peer_address(node)),
         format!("detection.suspect_after_ms={}", scale.suspect_after_ms),
+        // Simulated nodes have no TLS, and their clusters begin open.
+        "cluster.insecure=true".to_owned(),
         // Metrics use the operating system's network, so they are off.
         "listen.metrics=".to_owned(),
     ];
