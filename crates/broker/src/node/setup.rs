@@ -328,8 +328,8 @@ impl Startup<'_> {
         self.groups.set_peers(reconcile::peers(self.config.node.id, &self.config.cluster.voters, &map));
     }
 
-    /// Secures a new cluster that has an administrator's key. From then on, stops the node if it needs a secured cluster
-    /// and loses it. The returned token is cancelled once clients may be served.
+    /// Secures a new cluster that has an administrator's key. From then on, stops the node if it needs a secured
+    /// cluster and loses it. The returned token is cancelled once clients may be served.
     fn secure_cluster(&self, admin_key: Option<AdminKey>) -> CancellationToken {
         let closed = CancellationToken::new();
         if admin_key.is_none() {

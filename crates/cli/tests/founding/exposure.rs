@@ -20,7 +20,7 @@ fn run(user: &User, line: &str) -> CommandOutput {
 }
 
 fn wait_healthy(user: &User, options: &str) {
-    run(user, &format!("--server 127.0.0.1:50051 {options}cluster health --wait")).ok();
+    run(user, &format!("{options} cluster health --wait")).ok();
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn an_open_cluster_listens_beyond_loopback_only_while_it_is_insecure_or_once_it_
     in_own_network(|| {
         let user = User::new();
         let node = start_alone(&user, &[]);
-        wait_healthy(&user, "");
+        wait_healthy(&user, "--server 127.0.0.1:50051");
         node.stop();
 
         // Even an empty cluster isn't secured unasked, because its clients have no keys.
@@ -66,19 +66,17 @@ fn an_open_cluster_listens_beyond_loopback_only_while_it_is_insecure_or_once_it_
         assert!(!user.home().join("data/admin.key").exists());
 
         let node = start_alone(&user, &["--host", HOST, INSECURE]);
-        wait_healthy(&user, "");
         let remote = format!("--server {HOST}:50051");
+        wait_healthy(&user, &remote);
         run(&user, &format!("{remote} access key create admin --role admin --on * --file ~/admin.key")).ok();
         run(&user, &format!("{remote} access mode observed")).ok();
         fs::write(user.home().join("ca.pem"), run(&user, &format!("{remote} access ca")).ok().out).unwrap();
-        let administrator = "--ca-file ~/ca.pem --key-file ~/admin.key ";
-        eventually("TLS", || {
-            run(&user, &format!("{remote} {administrator}access mode closed")).code.filter(|code| *code == 0)
-        });
+        let administrator = format!("{remote} --ca-file ~/ca.pem --key-file ~/admin.key");
+        eventually("TLS", || run(&user, &format!("{administrator} access mode closed")).code.filter(|code| *code == 0));
         node.stop();
 
         let _node = start_alone(&user, &["--host", HOST]);
-        wait_healthy(&user, administrator);
+        wait_healthy(&user, &administrator);
     });
 }
 

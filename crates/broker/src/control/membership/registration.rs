@@ -24,9 +24,9 @@ use crate::routing::map::{ask, jittered};
 use crate::routing::peers::Traffic;
 
 /// The error of an initial voter whose data directory is newer than its secured cluster.
-const MISSED_BOOTSTRAP: &str = "the other nodes in cluster.voters already belong to a cluster, which doesn't know this data directory. \
-     To replace a lost disk, set cluster.replace_lost_disk, cluster.ca_file, and cluster.admin_key_file to an \
-     administrator's key. Or join with an invitation (`quorate node invite`)";
+const MISSED_BOOTSTRAP: &str = "the other nodes in cluster.voters already belong to a cluster, which doesn't know \
+     this data directory. To replace a lost disk, set cluster.replace_lost_disk, cluster.ca_file, and \
+     cluster.admin_key_file to an administrator's key. Or join with an invitation (`quorate node invite`)";
 
 /// The id and details with which a node registers.
 #[derive(Clone)]

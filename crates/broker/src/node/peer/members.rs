@@ -1,5 +1,5 @@
-//! Restricts the peer listener to cluster members: from its first connection if the cluster is bootstrapped secured, and
-//! otherwise once all members have certificates. Nodes of another cluster are always refused.
+//! Restricts the peer listener to cluster members: from its first connection if the cluster is bootstrapped secured,
+//! and otherwise once all members have certificates. Nodes of another cluster are always refused.
 
 use std::convert::Infallible;
 use std::sync::Arc;

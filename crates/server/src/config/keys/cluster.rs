@@ -96,9 +96,9 @@ pub(super) const KEYS: &[Key] = &[
         name: "cluster.insecure",
         kind: Kind::Choice(&["false", "true"]),
         default: Some("false"),
-        about: "Let this node listen beyond loopback while the cluster is open or observed, so that anybody who reaches \
-                it can read and delete everything. It turns nothing off in a secured cluster. false: such a node \
-                refuses to run.",
+        about: "Let this node listen beyond loopback while the cluster is open or observed, so that anybody who \
+                reaches it can read and delete everything. It turns nothing off in a secured cluster. false: such a \
+                node refuses to run.",
     },
     Key {
         name: "cluster.replace_lost_disk",
