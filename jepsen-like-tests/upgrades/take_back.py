@@ -48,6 +48,7 @@ class Run:
         self.load.start()
         self.sdks.start("throughout")
         self.settle("the old version runs")
+        self.refuse_exposed_node()
         self.backlogs.create()
         self.backlogs.alternate(HOLD)
         self.report("leaders of both versions agree on the unhandled jobs")
@@ -74,6 +75,18 @@ class Run:
         self.sdks.wait_for_progress()
         self.cluster.run(self.new, "cluster verify")
         self.report(f"{state}; the SDKs and the cleanup proceed, and the replicas are equal")
+
+    def refuse_exposed_node(self) -> None:
+        node = self.cluster.nodes[1]
+        node.stop()
+        earlier = node.log.stat().st_size
+        # A node takes this spelling of 127.0.0.1 for a host name, which other machines may reach.
+        code = node.start(self.new, "listen.metrics=127.1:0").wait(PATIENCE_SECONDS)
+        said = node.log.read_bytes()[earlier:].decode()
+        require(code == 1 and "cluster.insecure" in said, f"an exposed node ended with {code}: {said}")
+        node.start(self.old)
+        self.cluster.wait_until_healthy(self.old)
+        self.report("the new version refuses to expose the open cluster, and the old one starts again")
 
     def upgrade(self) -> int:
         """Returns the level that is held."""

@@ -118,7 +118,8 @@ fn two_listeners_on_one_port_cause_a_warning_for_any_address_notation() {
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     // `127.1` is a short way to write 127.0.0.1.
     let [client, peer] = [format!("listen.client=127.0.0.1:{free}"), format!("listen.peer=127.1:{free}")];
-    let report = checked(Path::new("/tmp/no-such-directory"), &[&client, &peer, "listen.metrics="]).unwrap();
+    let settings = [&client, &peer, "listen.metrics=", "cluster.insecure=true"];
+    let report = checked(Path::new("/tmp/no-such-directory"), &settings).unwrap();
     let expected = format!("warning: listen.peer: cannot listen on 127.1:{free} now: the port is in use");
     assert!(report.contains(&expected), "{report}");
 }
