@@ -16,9 +16,6 @@ pub struct Sender {
     pub name: String,
     /// Whether it runs.
     pub state: SenderState,
-    /// Whether its owner lacks a permission in this cluster, so that it does nothing even if it isn't paused.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub lacks_permission: bool,
 }
 
 /// The state of a [`Sender`] after its topic was opened.
@@ -53,7 +50,7 @@ pub(crate) fn of_opened(topic: TopicId, before: &ClusterMap, after: &ClusterMap,
         } else {
             SenderState::Started
         };
-        Sender { kind: it.kind, name: it.name, state, lacks_permission: it.is_stopped }
+        Sender { kind: it.kind, name: it.name, state }
     });
     senders.collect()
 }

@@ -2,7 +2,7 @@
 
 mod tier_directory;
 
-use std::fs::Permissions;
+use std::fs::{self, Permissions};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt as _;
@@ -81,22 +81,39 @@ async fn timed<T>(operation: impl Future<Output = quorate_objects::Result<T>>) -
     tokio::time::timeout(TIMEOUT, operation).await?.map_err(io::Error::other)
 }
 
-/// Creates a directory directly below a store's root, and closes it to other users. The root itself is the operator's,
-/// and may hold more than this store. Fails if the root is missing, as when a network file system has gone, because
-/// `object_store` would create it as a local directory.
-async fn make_private(directory: &Path) -> io::Result<()> {
-    match tokio::fs::create_dir(directory).await {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-        _ => {}
+/// Keeps other users out of the directories that exist in the stores already: `tier`, and one for the
+/// blobs of each cluster, which has markers. A store's root is the operator's, and may hold other files too.
+pub(crate) fn make_existing_private(stores: [Option<&Location>; 2]) {
+    let is_own = |directory: &Path| directory.ends_with("tier") || directory.join("markers").is_dir();
+    for store in stores {
+        let Some(Location::Directory(root)) = store else { continue };
+        // A root that can't be listed fails the store's operations, which report it.
+        for entry in fs::read_dir(root).into_iter().flatten().flatten() {
+            if is_own(&entry.path()) {
+                make_private(&entry.path());
+            }
+        }
     }
-    let mode = tokio::fs::metadata(directory).await?.permissions().mode();
+}
+
+/// Creates a private directory directly below a store's root. Fails if the root is missing, as when a network file
+/// system has gone, because `object_store` would create it as a local directory.
+fn create_private(directory: &Path) -> io::Result<()> {
+    match fs::create_dir(directory) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+        _ => make_private(directory),
+    }
+    Ok(())
+}
+
+fn make_private(directory: &Path) {
+    let Ok(mode) = fs::metadata(directory).map(|metadata| metadata.permissions().mode()) else { return };
     // Nodes that run as different users share a directory through its group, which the set-group-ID bit marks.
     let others = if mode & SET_GROUP_ID == 0 { 0o077 } else { 0o007 };
     if mode & others != 0 {
         // This fails if another user owns the directory, or the file system has no modes. The store works all the same.
-        drop(tokio::fs::set_permissions(directory, Permissions::from_mode(mode & !others)).await);
+        drop(fs::set_permissions(directory, Permissions::from_mode(mode & !others)));
     }
-    Ok(())
 }
 
 impl ObjectBlobStore {
@@ -111,7 +128,8 @@ impl BlobStore for ObjectBlobStore {
     fn put<'a>(&'a self, name: &'a str, content: Bytes) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             if let Some((root, (top, _))) = self.0.directory().zip(name.split_once('/')) {
-                tokio::time::timeout(TIMEOUT, make_private(&root.join(top))).await??;
+                let top = root.join(top);
+                tokio::time::timeout(TIMEOUT, tokio::task::spawn_blocking(move || create_private(&top))).await???;
             }
             self.transfer(self.0.put(name, content)).await
         })

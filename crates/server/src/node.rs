@@ -54,6 +54,7 @@ impl Node {
     ) -> Result<Self, StartError> {
         let blobs = crate::blob_store::open(&config.blobs).map_err(StartError::BlobStore)?;
         let tier = crate::blob_store::open_tier(&config.tier).map_err(StartError::BlobStore)?;
+        crate::blob_store::make_existing_private([config.blobs.store.as_ref(), config.tier.store.as_ref()]);
         let settings = Settings { blobs, tier, ..config.for_broker() };
 
         let listeners = Listeners::bind(&env, config).await?;

@@ -124,7 +124,12 @@ fn a_restore_into_a_closed_cluster_reports_the_schedules_that_lose_their_owner_o
     }
 
     let notes = target.by("admin", &format!("restore {backup} --strict")).ok().err;
-    for text in ["the owners of schedule a.yearly:", "resume a.yearly b.yearly", "b.yearly is paused or stopped"] {
+    for text in ["the owners of schedule a.yearly:", "resume a.yearly b.yearly"] {
         assert!(notes.contains(text), "{notes}");
     }
+    eventually("the schedule has a status", || {
+        target.by("admin", "schedule get b.yearly -o json").ok().object()["published_total"].as_u64()
+    });
+    let warnings = target.by("admin", "schedule resume a.yearly b.yearly --catch-up").ok().err;
+    assert!(warnings.contains("b.yearly can't publish") && !warnings.contains("a.yearly"), "{warnings}");
 }

@@ -139,7 +139,7 @@ fn report_details(done: &Restored, skip_offsets: Option<u64>) {
 pub(super) fn report_senders(senders: &[Sender], connect: &Connect, catch_up: bool) {
     let mut schedules = Vec::new();
     let mut subscriptions = Vec::new();
-    for Sender { kind, name, state, lacks_permission } in senders {
+    for Sender { kind, name, state } in senders {
         let noun = kind.noun();
         let command = kind.command();
         match state {
@@ -149,11 +149,11 @@ pub(super) fn report_senders(senders: &[Sender], connect: &Connect, catch_up: bo
             ),
             SenderState::Paused if kind.is_subscription() => subscriptions.push(name.as_str()),
             SenderState::Paused => schedules.push(name.as_str()),
-            SenderState::Stopped => {}
-        }
-        // The callers print a note for every stopped subscription, which includes the push subscriptions.
-        if !kind.is_subscription() && (*lacks_permission || *state == SenderState::Stopped) {
-            notice!("note: {noun} {name} is paused or stopped; `quorate {command} get {name}` says which");
+            // The callers print a note for every stopped subscription, which includes the push subscriptions.
+            SenderState::Stopped if kind.is_subscription() => {}
+            SenderState::Stopped => {
+                notice!("note: {noun} {name} is paused or stopped; `quorate {command} get {name}` says which");
+            }
         }
     }
 

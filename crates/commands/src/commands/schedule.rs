@@ -120,12 +120,7 @@ impl ScheduleCommand {
             Self::Pause { name } => done(schedules.pause(name).await?, "paused"),
             Self::Resume { names, catch_up } => {
                 for name in names {
-                    let resumed = if *catch_up {
-                        schedules.resume_and_catch_up(name).await
-                    } else {
-                        schedules.resume(name).await
-                    };
-                    done(resumed?, "resumed")?;
+                    done(resume(&schedules, name, *catch_up).await?, "resumed")?;
                 }
                 Ok(())
             }
@@ -148,6 +143,15 @@ async fn take_over(schedules: &Schedules, name: &str) -> Result<Schedule, Failur
     match &schedule.owner {
         Some(owner) => notice!("note: schedule {name} belongs to {owner}"),
         None => notice!("note: schedule {name} has no owner; use a key that may publish to its topic"),
+    }
+    Ok(schedule)
+}
+
+/// Resumes a schedule, and warns if it still can't publish, as when its owner lacks a permission.
+async fn resume(schedules: &Schedules, name: &str, catch_up: bool) -> Result<Schedule, Failure> {
+    let schedule = if catch_up { schedules.resume_and_catch_up(name).await? } else { schedules.resume(name).await? };
+    if let Some(problem) = schedule.status.as_ref().and_then(|status| status.problem.as_ref()) {
+        notice!("warning: schedule {name} can't publish: {problem}");
     }
     Ok(schedule)
 }
