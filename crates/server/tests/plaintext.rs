@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::{StreamExt, stream};
 use quorate_consensus::BoxIo;
 use quorate_kafka_wire::ErrorCode;
 use quorate_kafka_wire::client::Client;
@@ -14,6 +15,7 @@ use quorate_model::level::OLDEST_LEVEL;
 use quorate_proto::v1;
 use quorate_proto::v1::diagnostics_service_client::DiagnosticsServiceClient;
 use quorate_proto::v1::reader_service_client::ReaderServiceClient;
+use quorate_proto::v1::subscribe_request::{Open, Request};
 use quorate_proto::v1::subscriber_service_client::SubscriberServiceClient;
 use quorate_proto::v1::topic_service_client::TopicServiceClient;
 use quorate_server::Config;
@@ -43,7 +45,7 @@ const SETTINGS: [&str; 4] = [
     "cluster.hold_upgrade=true",
 ];
 
-/// A secured cluster of one node, with the topic `orders`.
+/// A secured cluster of one node, with the topic `orders` and its subscription `billing`.
 struct Secured {
     cluster: Cluster,
     client: String,
@@ -60,6 +62,9 @@ impl Secured {
         cluster.start_node_of_level(1, level).await;
         nodes::ready(&client).await;
         create(&client, "orders", 1).await;
+        let billing = v1::Subscription { name: "billing".to_owned(), topic: "orders".to_owned(), ..Default::default() };
+        let request = v1::CreateSubscriptionRequest { subscription: Some(billing), ..Default::default() };
+        nodes::subscriptions(&client).await.create_subscription(request).await.unwrap();
         let admin = close(&client).await;
         cluster.stop_node(1).await;
         cluster.start_node_of_level_with(1, FEATURE_LEVEL, &SETTINGS).await;
@@ -211,8 +216,9 @@ async fn plaintext_callers_are_reported_during_an_upgrade_and_cut_off_when_it_is
     let channel = CLIENT.channel(client).await;
     let read = with_key(admin, v1::ReadRequest { topic: "orders".to_owned(), ..Default::default() });
     let reading = ReaderServiceClient::new(channel.clone()).read(read).await.unwrap().into_inner();
-    let silent = with_key(admin, futures::stream::pending::<v1::SubscribeRequest>());
-    let subscribing = tokio::spawn(async move { SubscriberServiceClient::new(channel).subscribe(silent).await });
+    let open = Request::Open(Open { subscription: "billing".to_owned(), ..Default::default() });
+    let requests = stream::iter([v1::SubscribeRequest { request: Some(open) }]).chain(stream::pending());
+    let subscribing = SubscriberServiceClient::new(channel).subscribe(with_key(admin, requests)).await.unwrap();
     let mut kafka = Client::new(CLIENT.connect(client).await);
     authenticate(&mut kafka, "PLAIN", &format!("\0user\0{admin}")).await;
     for _ in 0..10 {
@@ -229,10 +235,7 @@ async fn plaintext_callers_are_reported_during_an_upgrade_and_cut_off_when_it_is
 
     clusters(client).await.finish_upgrade(with_key(admin, v1::FinishUpgradeRequest {})).await.unwrap();
     assert_needs_tls(&end_of(reading).await);
-    assert_needs_tls(&match subscribing.await.unwrap() {
-        Ok(opened) => end_of(opened.into_inner()).await,
-        Err(refused) => refused,
-    });
+    assert_needs_tls(&end_of(subscribing.into_inner()).await);
     kafka.call(12, &metadata_request(&["orders"])).await.expect_err("the connection is closed");
     assert_response(&get(plaintext(Remote(9), metrics).await, "/metrics", "").await, 403, "TLS_REQUIRED");
     secured.cluster.stop().await;

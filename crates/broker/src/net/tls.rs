@@ -84,6 +84,8 @@ enum State {
     Handshake(Box<Accept<PeekedStream>>),
     Tls(Box<TlsStream<PeekedStream>>),
     Plain(PeekedStream),
+    /// The handshake has failed. It would panic if it were polled again, and HTTP/1 flushes after a failed read.
+    Failed,
 }
 
 impl Secured {
@@ -120,18 +122,22 @@ impl Secured {
                 }
                 State::Handshake(accept) => {
                     let accepted = ready!(Pin::new(accept).poll(cx));
-                    let stream = accepted.inspect_err(|error| debug!(%error, "TLS handshake failed"))?;
+                    let stream = accepted.inspect_err(|error| {
+                        debug!(%error, "TLS handshake failed");
+                        self.state = State::Failed;
+                    })?;
                     let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
                     let _ = self.certificate.set(presented.map(|certificate| certificate.to_vec()));
                     State::Tls(Box::new(stream))
                 }
-                State::Tls(_) | State::Plain(_) => break,
+                State::Tls(_) | State::Plain(_) | State::Failed => break,
             };
         }
 
         match &mut self.state {
             State::Tls(stream) => Poll::Ready(Ok(Pin::new(&mut **stream))),
             State::Plain(stream) => Poll::Ready(Ok(Pin::new(stream))),
+            State::Failed => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
             State::Silent(_) | State::Handshake(_) => Poll::Pending,
         }
     }
@@ -174,7 +180,7 @@ impl AsyncWrite for Secured {
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.state {
             // No session exists yet, so there is nothing to shut down.
-            State::Silent(_) | State::Handshake(_) => Poll::Ready(Ok(())),
+            State::Silent(_) | State::Handshake(_) | State::Failed => Poll::Ready(Ok(())),
             State::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
             State::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
         }
@@ -228,5 +234,29 @@ impl AsyncWrite for PeekedStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio_rustls::rustls::server::ResolvesServerCertUsingSni;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn every_use_of_a_connection_fails_after_its_handshake_has_failed() {
+        let authorities = ClientAuthorities::load(None).unwrap();
+        let acceptor = authorities.acceptor(Arc::new(ResolvesServerCertUsingSni::new())).unwrap();
+        let (mut client, server) = tokio::io::duplex(1_024);
+        let mut accepted = Secured::accept(Accepted::new(Box::new(server), None), Some(acceptor), None);
+        client.write_all(&[HANDSHAKE]).await.unwrap();
+        drop(client);
+
+        accepted.io.read_u8().await.unwrap_err();
+        accepted.io.flush().await.unwrap_err();
+        accepted.io.read_u8().await.unwrap_err();
+        assert_eq!(accepted.certificate.get(), None);
     }
 }

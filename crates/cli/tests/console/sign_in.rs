@@ -76,7 +76,8 @@ fn an_expired_token_leads_to_the_sign_in_page_and_a_new_one_back_to_the_same_pag
     browser.wait_for("has expired");
     assert_eq!(browser.evaluate("document.body.textContent.includes('orders')"), false);
     sign_in(&browser, &token(&provider, 600));
-    browser.wait_for("Signed in as jwt:alice");
     browser.wait_for("Read 2 of 2 messages");
+    browser.visit("access");
+    browser.wait_for("Signed in as jwt:alice");
     browser.assert_intact();
 }

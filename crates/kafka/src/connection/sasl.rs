@@ -18,8 +18,8 @@ const MECHANISMS: [(&str, Mechanism); 4] = [
 ];
 
 /// Stands in for the list of mechanisms on a connection that needs TLS. The response to a handshake has no field for a
-/// message, but clients print this list.
-const NONE_WITHOUT_TLS: &str = "none without TLS (TLS_REQUIRED: set security.protocol to SASL_SSL)";
+/// message, but clients print this list. librdkafka prints at most 32 bytes of a name.
+const NONE_WITHOUT_TLS: &str = "none; TLS_REQUIRED: use SASL_SSL";
 
 #[derive(Clone, Copy, Debug)]
 enum Mechanism {

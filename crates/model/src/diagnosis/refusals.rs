@@ -43,6 +43,7 @@ fn finding(RefusalFacts { caller, address, permission, name, count }: &RefusalFa
     Subject::Cluster.found(
         Rule::CallerRefused,
         format!("{count} requests of {} at {address} were refused{lack}", caller.escape_debug()),
-        "give that client the credentials, role or TLS that it lacks, or stop it; `quorate access report` lists all",
+        "give that client the credentials, role or TLS that it lacks, or stop it; `quorate access report` lists all \
+         refusals",
     )
 }
