@@ -41,8 +41,7 @@ fn the_workload_continues_on_a_backup_a_mirror_and_a_salvaged_cluster() {
     // All clusters start before any node is killed, so that no new cluster takes a killed node's ports.
     let source = Teams::close(encrypted(3));
     let mirror = Teams::close(encrypted(1));
-    let restored = encrypted(1);
-    let salvaged = encrypted(1);
+    let [restored, salvaged] = [1, 1].map(encrypted);
     let site = Site::new(&source.0, &source);
     let history = History::default();
     let path = |name: &str| source.0.user().home().join(name).display().to_string();
