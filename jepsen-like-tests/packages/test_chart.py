@@ -83,7 +83,7 @@ def test_a_broker_takes_the_hold(network):
 
 
 def test_each_broker_has_a_service_for_kafka_clients(network):
-    release = Release(network, "replicas=1,founders=1,kafka.address=kafka.example:3100{n},kafka.serviceType=NodePort")
+    release = Release(network, "replicas=1,founders=1,insecure=true,kafka.address=kafka.example:3100{n},kafka.serviceType=NodePort")
     service = release.objects["Service", "bus-kafka-1"]["spec"]
     assert service["selector"] == {"statefulset.kubernetes.io/pod-name": "bus-1"}
     assert [service["ports"][0][it] for it in ["nodePort", "targetPort"]] == [31001, 9092]

@@ -51,6 +51,9 @@ def test_foreign_clients_connect_to_the_service(network):
         curl(name)
     with pytest.raises(AssertionError, match="subject name"):
         curl("other")
+    # Browsers, and clients on the same machine, are served only under the node's own names.
+    local = ["--resolve", "bus:50051:127.0.0.1", "--cacert", ca, "--oauth2-bearer", key]
+    broker.run_outside("curl", "--fail-with-body", *local, "https://bus:50051/v1/access/caller")
 
     java = shutil.copytree(Path(__file__).with_name("kafka"), network.folder / "kafka")
     run("mvn", "-q", "-f", java / "pom.xml", "dependency:copy-dependencies", "-DoutputDirectory=libs")

@@ -10,7 +10,7 @@ use crate::config::Config;
 pub(crate) fn guard(config: &Config) -> Guard {
     let own = config.node.client_address.as_deref().and_then(|address| address.rsplit_once(':'));
     let own = own.map(|(host, _)| host.to_owned());
-    let hosts = config.http.hosts.iter().cloned().chain(own).collect();
+    let hosts = config.http.hosts.iter().chain(&config.tls.names).cloned().chain(own).collect();
     Guard { origins: config.http.origins.clone(), hosts, is_local }
 }
 

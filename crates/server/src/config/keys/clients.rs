@@ -175,7 +175,8 @@ pub(super) const KEYS: &[Key] = &[
         kind: Kind::Text,
         default: Some(""),
         about: "Host names under which browsers, and HTTP clients on the same machine, reach this node, separated by \
-                commas, such as that of a reverse proxy. Addresses, localhost and the host of node.client_address need no entry.",
+                commas, such as that of a reverse proxy. Addresses, localhost, tls.names and the host of \
+                node.client_address need no entry.",
     },
     Key {
         name: "kafka.enabled",
