@@ -102,6 +102,12 @@ def test_an_upgrade_keeps_the_generated_secrets() -> None:
         assert upgraded[name] == installed[name] != other[name]
 
 
+def test_insecure_never_takes_the_keys_from_a_secured_release() -> None:
+    with pytest.raises(AssertionError, match="Also set secret=bus-admin"):
+        render_upgrade(3, "insecure=true")
+    assert ("ConfigMap", "bus-ca") in render_upgrade(3, "insecure=true,secret=bus-admin")
+
+
 def test_an_open_release_upgrades_only_with_insecure() -> None:
     with pytest.raises(AssertionError, match="upgrade with --set insecure=true"):
         render_upgrade(3, "replicas=3", secrets=[])

@@ -143,7 +143,8 @@ def test_new_settings_reach_only_an_image_that_knows_them(tmp_path, part, is_kno
     program = tmp_path / "quorate"
     program.write_text(f'#!/bin/sh\nif [ "$2" = template ]; then echo "{template}"; else echo "$@"; fi\n')
     program.chmod(0o755)
-    objects = render("insecure=true,secret=keys,gateway.enabled=true")
+    settings = r"settings.tls\.trusted_proxies=10.0.0.0/8,settings.blobs\.accept_exposure=true"
+    objects = render("insecure=true,secret=keys,gateway.enabled=true", settings)
     pod = objects[part, "bus" if part == "StatefulSet" else "bus-gateway"]["spec"]["template"]
     (container,) = pod["spec"]["containers"]
     variables = [f"{it['name']}={it.get('value', 'bus-1')}" for it in container["env"]]
@@ -152,9 +153,10 @@ def test_new_settings_reach_only_an_image_that_knows_them(tmp_path, part, is_kno
 
     started = run("env", "-i", f"PATH={tmp_path}:/usr/bin:/bin", *variables, *command)
 
-    assert ("--set tls." in started) == is_known
+    assert ("--set tls.trusted_proxies=10.0.0.0/8" in started) == is_known
     assert ("--set cluster.insecure=true" in started) == (is_known and part == "StatefulSet")
-    assert "QUORATE_TLS" not in json.dumps(pod) and "QUORATE_CLUSTER_INSECURE" not in json.dumps(pod)
+    assert ("--set blobs.accept_exposure=true" in started) == (is_known and part == "StatefulSet")
+    assert not [name for name in ["TLS", "BLOBS", "CLUSTER_INSECURE"] if f"QUORATE_{name}" in json.dumps(pod)]
 
 
 def test_an_open_release_loses_nothing_if_its_pods_start_without_insecure(network):

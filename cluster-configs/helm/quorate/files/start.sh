@@ -6,7 +6,8 @@ set -- --host "$POD_NAME.$DOMAIN" --set cluster.replace_lost_disk=true \
     --set "cluster.admin_key_file=${QUORATE_KEY_FILE:-}" --set cluster.ca_file=/ca/ca.pem
 # An upgrade can be taken back to the image of 0.5.0, which refuses these settings.
 if quorate server template | grep -w insecure >/dev/null; then
-    set -- "$@" --set "cluster.insecure=$INSECURE" --set "tls.names=$TLS_NAMES"
+    set -- "$@" --set "cluster.insecure=$INSECURE" --set "tls.names=$TLS_NAMES" \
+        --set "tls.trusted_proxies=$TRUSTED_PROXIES" --set "blobs.accept_exposure=$ACCEPT_BLOB_EXPOSURE"
 fi
 if [ -n "${KAFKA_ADDRESS:-}" ]; then
     address=$(echo "$KAFKA_ADDRESS" | sed "s/{n}/$number/g")

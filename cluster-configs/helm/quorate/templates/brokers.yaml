@@ -142,6 +142,8 @@ spec:
               value: "{{ range $index, $peer := splitList "," $peers }}{{ if $index }},{{ end }}{{ add1 $index }}={{ $peer }}{{ end }}"
             - { name: INSECURE, value: {{ .Values.insecure | default false | quote }} }
             - { name: TLS_NAMES, value: {{ compact $names | join "," | quote }} }
+            - { name: TRUSTED_PROXIES, value: {{ get .Values.settings "tls.trusted_proxies" | quote }} }
+            - { name: ACCEPT_BLOB_EXPOSURE, value: {{ get .Values.settings "blobs.accept_exposure" | default false | quote }} }
             {{- include "quorate.brokerClientEnv" . | nindent 12 }}
             {{- if .Values.holdUpgrade }}
             - { name: HOLD_UPGRADE, value: "true" }
@@ -165,7 +167,7 @@ spec:
             {{- if $tier.encryptionSecret }}
             {{- $_ := set $defaults "tier.key_file" "/tier-encryption/master.key" }}
             {{- end }}
-            {{- range $key, $value := mergeOverwrite $defaults (omit .Values.settings "tls.names") }}
+            {{- range $key, $value := mergeOverwrite $defaults (omit .Values.settings "tls.names" "tls.trusted_proxies" "blobs.accept_exposure") }}
             - name: {{ printf "QUORATE_%s" $key | upper | replace "." "_" | quote }}
               value: {{ kindIs "string" $value | ternary $value (toJson $value) | replace "$" "$$" | quote }}
             {{- end }}

@@ -65,4 +65,6 @@ metadata:
   labels: {{ $labels }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
 subjects: [{ kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }} }]
+{{- else if lookup "v1" "Secret" .Release.Namespace (printf "%s-admin" .Release.Name) }}
+{{- fail (printf "insecure: the cluster of this release is secured, and its pods would lose their keys. Also set secret=%s-admin. If the cluster is open or gone, delete that Secret instead" .Release.Name) }}
 {{- end }}
