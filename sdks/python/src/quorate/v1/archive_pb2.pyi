@@ -64,6 +64,7 @@ class ExportMetadataResponse(_message.Message):
     HIDDEN_PUSH_SECRETS_FIELD_NUMBER: _builtins.int
     LEVEL_5_SETTINGS_FIELD_NUMBER: _builtins.int
     LATER_SETTINGS_FIELD_NUMBER: _builtins.int
+    REQUIRES_ENCRYPTION_FIELD_NUMBER: _builtins.int
     cluster_map: _builtins.bytes
     time_ms: _builtins.int
     has_access: _builtins.bool
@@ -75,6 +76,7 @@ class ExportMetadataResponse(_message.Message):
     cleanup_settings: _builtins.bytes
     level_5_settings: _builtins.bytes
     later_settings: _builtins.bytes
+    requires_encryption: _builtins.bool
     @_builtins.property
     def ca(self) -> Global___CertificateAuthority: ...
     @_builtins.property
@@ -98,10 +100,11 @@ class ExportMetadataResponse(_message.Message):
         hidden_push_secrets: _abc.Iterable[_builtins.str] | None = ...,
         level_5_settings: _builtins.bytes = ...,
         later_settings: _builtins.bytes = ...,
+        requires_encryption: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "has_blob_store", b"has_blob_store"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "cleanup_settings", b"cleanup_settings", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "has_blob_store", b"has_blob_store", "hidden_push_secrets", b"hidden_push_secrets", "kafka_topics", b"kafka_topics", "later_settings", b"later_settings", "level_5_settings", b"level_5_settings", "owners", b"owners", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_has_blob_store", b"_has_blob_store", "ca", b"ca", "cleanup_settings", b"cleanup_settings", "cluster_map", b"cluster_map", "deduplication_windows", b"deduplication_windows", "delivery_controls", b"delivery_controls", "has_access", b"has_access", "has_blob_store", b"has_blob_store", "hidden_push_secrets", b"hidden_push_secrets", "kafka_topics", b"kafka_topics", "later_settings", b"later_settings", "level_5_settings", b"level_5_settings", "owners", b"owners", "requires_encryption", b"requires_encryption", "subscription_settings", b"subscription_settings", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__has_blob_store: _TypeAlias = _typing.Literal["has_blob_store"]  # noqa: Y015
     _WhichOneofArgType__has_blob_store: _TypeAlias = _typing.Literal["_has_blob_store", b"_has_blob_store"]  # noqa: Y015
