@@ -13,6 +13,7 @@ use quorate_kafka_wire::messages::{SaslAuthenticateRequest, SaslHandshakeRequest
 use quorate_model::FEATURE_LEVEL;
 use quorate_model::level::OLDEST_LEVEL;
 use quorate_proto::v1;
+use quorate_proto::v1::archive_service_client::ArchiveServiceClient;
 use quorate_proto::v1::diagnostics_service_client::DiagnosticsServiceClient;
 use quorate_proto::v1::reader_service_client::ReaderServiceClient;
 use quorate_proto::v1::subscribe_request::{Open, Request};
@@ -254,6 +255,11 @@ async fn an_observed_cluster_reports_plaintext_and_cuts_it_off_when_it_is_closed
     secured.set_mode(v1::AccessMode::Observed).await;
     let expected = BTreeSet::from(["key:admin|TLS||192.0.2.7".to_owned()]);
     eventually("the open stream is reported", async || (secured.report().await == expected).then_some(())).await;
+
+    // The CA's private key needs TLS in every mode.
+    let export = with_key(admin, v1::ExportMetadataRequest { with_access: true, with_ca: true, ..Default::default() });
+    let refused = ArchiveServiceClient::new(CLIENT.channel(client).await).export_metadata(export).await.unwrap_err();
+    assert_eq!(refusal(&refused).1, "TLS_REQUIRED");
 
     secured.set_mode(v1::AccessMode::Closed).await;
     assert_needs_tls(&end_of(reading).await);

@@ -82,7 +82,7 @@ impl AccessControl {
     }
 
     /// Whether others on the network can read the caller's traffic.
-    fn is_exposed(&self, caller: &Caller) -> bool {
+    pub(crate) fn is_exposed(&self, caller: &Caller) -> bool {
         match caller.transport {
             ClientTransport::Private => false,
             // A simulated network has no TLS to ask for.

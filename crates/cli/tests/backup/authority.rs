@@ -7,8 +7,8 @@ use crate::support::{Cluster, eventually, shell, typed};
 #[test]
 fn only_an_administrator_can_back_up_and_restore_the_certificate_authority() {
     let first = Cluster::start_with(1, &["--secure"]);
-    let open = Cluster::start(3);
-    let observed = Cluster::start(1);
+    let open = Cluster::start(1);
+    let observed = Cluster::start(3);
     let directory = first.user().home();
     shell(
         &first,
@@ -36,7 +36,8 @@ quorate backup prune whole --keep 0s; quorate backup verify whole",
     assert!(!restored.err.contains("certificate authority"), "{}", restored.err);
     serves_old_clients(&open);
 
-    // A cluster that has its own authority takes the restored one through a rotation.
+    // Several nodes need their own authority to encrypt the restored key, and take that one through a rotation.
+    typed(&observed, directory, &format!("{restore} --key-file root.key")).fails(1, &["quorate access mode observed"]);
     observed.line("access mode observed").ok();
     eventually("it has an authority", || observed.line("access ca").text().find("BEGIN"));
     typed(&observed, directory, "quorate backup create x --with-access --with-ca").fails(1, &["PERMISSION_DENIED"]);

@@ -20,7 +20,7 @@ impl Session {
         map: &ClusterMap,
         deadline: Deadline,
     ) -> Result<v1::CertificateAuthority, ApiError> {
-        self.check_administrator(map)?;
+        self.check_may_copy(map)?;
         let map = settled_map(&self.cluster, deadline).await?;
         let certificate = &map.access.certificates.authority;
         if certificate.is_empty() {
@@ -51,13 +51,18 @@ impl Session {
         deadline: Deadline,
     ) -> Result<bool, ApiError> {
         let mut map = self.exportable_map(deadline).await?;
-        self.check_administrator(&map)?;
+        self.check_may_copy(&map)?;
         if !is_authority(certificate, key) {
             let text = "command: expected the certificate and the private key of a cluster's certificate authority";
             return Err(ApiError::new(Reason::InvalidArgument, text).with("field", &"command"));
         }
         map = settled_map(&self.cluster, deadline).await?;
         self.check_certified(&map)?;
+        if map.access.certificates.authority.is_empty() && map.nodes.len() > 1 {
+            let text = "the nodes would send each other the certificate authority's key in plaintext; run \
+                        `quorate access mode observed`, and then this command again";
+            return Err(ApiError::new(Reason::AuthorityNotReady, text));
+        }
         self.audit("access.ca.import", "", String::new(), deadline).await?;
         if map.access.certificates.authority.is_empty() {
             let first = CertificateCommand::Bootstrap { authority: certificate.to_vec(), key: key.clone() };
@@ -76,9 +81,13 @@ impl Session {
         Err(ApiError::new(Reason::AuthorityNotReady, text))
     }
 
-    /// Fails unless the caller is an administrator. This applies in every access mode, because an authority that was
-    /// copied from an open cluster is still valid once the cluster is closed.
-    fn check_administrator(&self, map: &ClusterMap) -> Result<(), ApiError> {
+    /// Fails unless the caller is an administrator whose traffic others can't read. This applies in every access mode,
+    /// because an authority that was copied from an open cluster is still valid once the cluster is closed.
+    fn check_may_copy(&self, map: &ClusterMap) -> Result<(), ApiError> {
+        if self.broker.access.is_exposed(&self.caller) {
+            let text = "copying the certificate authority from another machine needs TLS, in every access mode";
+            return Err(ApiError::new(Reason::TlsRequired, text));
+        }
         if self.caller.identities(map).iter().any(|caller| map.access.is_administrator(caller)) {
             return Ok(());
         }
