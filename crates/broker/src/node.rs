@@ -36,7 +36,7 @@ use crate::session::Session;
 use crate::session::broker::Broker;
 
 pub use self::gateway::secure_gateway;
-pub use crate::access::caller::PLAINTEXT_CLIENT;
+pub use crate::access::caller::{PLAINTEXT_CLIENT, REMOTE_CLIENT};
 pub use crate::platform::failure::NodeFailure;
 
 pub use crate::access::tokens::JwtKeysError;

@@ -236,6 +236,7 @@ impl Session {
         }
         access.await_first_refresh().await;
         let map = self.cluster.map.current();
+        access.check_gateway(&map, &self.caller)?;
         if map.access.mode == AccessMode::Open && map.access.quotas.is_empty() && !admission.lasts {
             self.checked().get_or_insert_default();
             return Ok(Meters::default());

@@ -85,3 +85,27 @@ fn a_gateway_serves_tls_and_does_not_pass_remote_plaintext_off_as_local() {
         assert!(get(&format!("http://{HOST}:{port}/v1/topics")).contains("orders"));
     });
 }
+
+#[test]
+fn a_gateway_exposes_an_open_cluster_only_if_its_nodes_are_set_to_be_insecure() {
+    in_own_network(|| {
+        let cluster = Cluster::start(1);
+        cluster.line("topic create orders").ok();
+        let (_gateway, port) = start_gateway(&cluster, &["tls.trusted_proxies=192.0.2.0/24"]);
+        let list = |host: &str| shell(&cluster, cluster.user().home(), &format!("curl -s {host}:{port}/v1/topics"));
+        assert!(list("127.0.0.1").contains("orders"));
+        assert!(list(HOST).contains("set cluster.insecure on its nodes"));
+
+        cluster.reconfigure(1, &[("cluster", "insecure", Some("true"))]);
+        eventually("other machines are served", || list(HOST).contains("orders").then_some(()));
+    });
+}
+
+#[test]
+fn a_gateway_for_clients_with_tls_does_not_start_without_tls_to_remote_nodes() {
+    in_own_network(|| {
+        let node = format!("{HOST}:50051");
+        let start = ["gateway", "--server", &node, "--set", "tls.trusted_proxies=10.0.0.0/8"];
+        User::new().run(&start).fails(2, &[&format!("{node} in plaintext"), "--ca-file"]);
+    });
+}

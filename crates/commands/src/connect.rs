@@ -89,6 +89,12 @@ impl Connect {
         Ok(builder.build_proxy()?)
     }
 
+    /// The addresses of the nodes, unless the connections to them use TLS.
+    pub fn plaintext_servers(&self) -> Result<Vec<String>, Failure> {
+        let target = context::target(&self.server)?;
+        Ok(if self.tls(target.tls)?.is_some() { Vec::new() } else { target.servers })
+    }
+
     /// Builds a client with these retry settings.
     pub(crate) fn client_with(&self, retry: RetrySettings) -> Result<Client, Failure> {
         let target = context::target(&self.server)?;

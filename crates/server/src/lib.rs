@@ -34,5 +34,5 @@ pub use processor::MissingInstructions;
 pub use quorate_broker::identity;
 pub use quorate_broker::node::{JoinError, reload_certificates, secure_gateway};
 pub use quorate_broker::push::{PushRequest, PushResponse, Transport};
-pub use quorate_broker::settings::{BlobStore, StoredObject};
+pub use quorate_broker::settings::{BlobStore, StoredObject, is_loopback};
 pub use run::{CheckError, RunError, check, obstacles, run};

@@ -25,8 +25,11 @@ pub(crate) const KEY_PREFIX: &str = "qk_";
 /// Random bytes in an API key. This much entropy makes a slow password hash unnecessary.
 const KEY_BYTES: usize = 32;
 
-/// The header with which a gateway marks a request that it has received in plaintext from another machine. It can only
-/// make a node stricter, so it needs no proof of its origin.
+/// The header with which a gateway marks a request from another machine. It can only make a node stricter, so it needs
+/// no proof of its origin.
+pub const REMOTE_CLIENT: HeaderName = HeaderName::from_static("quorate-remote-client");
+
+/// Like [`REMOTE_CLIENT`], for such a request that has reached the gateway in plaintext.
 pub const PLAINTEXT_CLIENT: HeaderName = HeaderName::from_static("quorate-plaintext-client");
 
 /// The caller of a request.
@@ -35,6 +38,8 @@ pub(crate) struct Caller {
     pub(crate) address: Option<IpAddr>,
     pub(crate) credential: Credential,
     pub(crate) transport: ClientTransport,
+    /// Whether a gateway has forwarded the request from another machine.
+    pub(crate) is_behind_gateway: bool,
     /// Whether the caller is the broker itself, which needs no permission. See [`Caller::system`].
     pub(crate) is_system: bool,
     /// Set if the caller's connection pauses while a rate quota is used up. Its requests are then not refused.
@@ -163,6 +168,7 @@ impl Caller {
         let token = extensions.get::<VerifiedToken>();
         let mut caller =
             Self::on(extensions.get(), token.map_or_else(|| Credential::of(headers), Credential::of_token));
+        caller.is_behind_gateway = headers.contains_key(REMOTE_CLIENT);
         if headers.contains_key(PLAINTEXT_CLIENT) {
             caller.transport = ClientTransport::PlaintextToGateway;
         }
@@ -178,7 +184,7 @@ impl Caller {
         };
         let is_private = connection.is_none_or(Connection::is_encrypted);
         let transport = if is_private { ClientTransport::Private } else { ClientTransport::Plaintext };
-        Self { address, credential, transport, is_system: false, throttle: None }
+        Self { address, credential, transport, ..Self::default() }
     }
 
     /// The key that this caller's load is attributed to.

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::future::BoxFuture;
 use quorate_consensus::Permit;
 use quorate_model::access::AccessMode;
+use quorate_model::{ClusterMap, Reason};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -33,6 +34,8 @@ pub(crate) struct AccessControl {
     pub(super) cluster: Arc<Cluster>,
     /// The setting `tls.trusted_proxies`.
     pub(super) trusted_proxies: Vec<Network>,
+    /// The setting `cluster.insecure`.
+    is_insecure: bool,
     pub(crate) refusals: Refusals,
     pub(crate) activity: ActivityLog,
     pub(crate) quotas: Quotas,
@@ -58,6 +61,7 @@ impl AccessControl {
         Self {
             cluster,
             trusted_proxies: settings.tls.trusted_proxies.clone(),
+            is_insecure: settings.cluster.insecure,
             refusals: Refusals::default(),
             activity: ActivityLog::default(),
             quotas: Quotas::default(),
@@ -90,6 +94,19 @@ impl AccessControl {
         }
         self.note(&refusal, caller, is_enforced);
         if is_enforced { Err(refusal.into()) } else { Ok(()) }
+    }
+
+    /// Refuses other machines that reach an unsecured cluster through a gateway. Without `cluster.insecure`, such a
+    /// cluster listens only on loopback, and a gateway beside it must not expose it either.
+    pub(crate) fn check_gateway(&self, map: &ClusterMap, caller: &Caller) -> Result<(), ApiError> {
+        // A node that has no cluster yet doesn't know the mode.
+        let is_unsecured = map.id.is_some() && map.access.mode != AccessMode::Closed;
+        if caller.is_behind_gateway && is_unsecured && !self.is_insecure {
+            let text = "the cluster isn't secured, so its gateway serves no other machine; secure the cluster, or set \
+                        cluster.insecure on its nodes";
+            return Err(ApiError::new(Reason::PermissionDenied, text));
+        }
+        Ok(())
     }
 
     /// Reserves memory for a published batch until its reply, within the caller's fair share.

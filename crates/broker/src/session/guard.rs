@@ -109,10 +109,11 @@ impl StreamGuard {
         if map.access.mode != AccessMode::Closed && needs.iter().any(|need| need.permission == Permission::AuditRead) {
             judge_auditor(&map, caller)?;
         }
+        let access = &self.session.broker.access;
+        access.check_gateway(&map, caller)?;
         if map.access.mode == AccessMode::Open || caller.is_system {
             return Ok(());
         }
-        let access = &self.session.broker.access;
         access.check_plaintext(&map, caller)?;
         if before == AccessMode::Open {
             access.observe_plaintext(&map, caller);

@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use quorate_client::{ClientError, Reason};
 use quorate_commands::{Connect, Failure, Gateway, Output, notice, stop_requested_despite_hangup};
 use quorate_server::env::accepting;
-use quorate_server::{Config, Upstream, reload_certificates, secure_gateway, serve_gateway, telemetry};
+use quorate_server::{Config, Upstream, is_loopback, reload_certificates, secure_gateway, serve_gateway, telemetry};
 use serde_json::json;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -12,13 +12,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 /// The beginnings of the values that `--set` accepts.
-const SETTINGS: [&str; 5] = ["http.", "limits.", "tls.certificate_file=", "tls.key_file=", "tls.trusted_proxies="];
+const SETTINGS: [&str; 6] =
+    ["http.", "limits.", "cluster.insecure=", "tls.certificate_file=", "tls.key_file=", "tls.trusted_proxies="];
 
 fn configuration(settings: &[String]) -> Result<Config, Failure> {
     if let Some(other) = settings.iter().find(|setting| !SETTINGS.iter().any(|known| setting.starts_with(known))) {
         return Err(Failure::usage(format!(
-            "--set {other}: a gateway has only the sections http and limits, and tls.certificate_file, tls.key_file \
-             and tls.trusted_proxies"
+            "--set {other}: a gateway has only the sections http and limits, and tls.certificate_file, tls.key_file, \
+             tls.trusted_proxies and cluster.insecure"
         )));
     }
     // `Config::load` requires these settings of a node, although the gateway never reads them.
@@ -26,8 +27,21 @@ fn configuration(settings: &[String]) -> Result<Config, Failure> {
     Config::load(None, [], &[&unused, settings].concat()).map_err(|error| Failure::usage(error.to_string()))
 }
 
+/// Refuses to take keys from clients that use TLS, and then pass them on to another machine in plaintext.
+fn check_upstream(config: &Config, connect: &Connect) -> Result<(), Failure> {
+    let has_tls_clients = config.tls.files.is_some() || !config.tls.trusted_proxies.is_empty();
+    match connect.plaintext_servers()?.iter().find(|server| !is_loopback(server)) {
+        Some(server) if has_tls_clients && !config.cluster.insecure => Err(Failure::usage(format!(
+            "the gateway's clients use TLS, but their keys would go on to {server} in plaintext; pass --ca-file, or \
+             --set cluster.insecure=true for an open cluster"
+        ))),
+        _ => Ok(()),
+    }
+}
+
 pub(super) async fn run(command: &Gateway, connect: &Connect, output: Output) -> Result<(), Failure> {
     let config = configuration(&command.set)?;
+    check_upstream(&config, connect)?;
 
     // Each request takes the current proxy, which SIGHUP replaces.
     let current = Arc::new(Mutex::new(connect.proxy()?));

@@ -8,9 +8,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
 use quorate_broker::ApiError;
-use quorate_broker::connections::{Connection, may_use_plaintext};
+use quorate_broker::connections::{Connection, is_loopback, may_use_plaintext};
 use quorate_broker::metrics::Metrics;
-use quorate_broker::node::PLAINTEXT_CLIENT;
+use quorate_broker::node::{PLAINTEXT_CLIENT, REMOTE_CLIENT};
 use quorate_broker::push_policy::Network;
 use quorate_consensus::Listener;
 use quorate_gateway::Gateway;
@@ -41,7 +41,7 @@ pub async fn serve_gateway(
     let metrics = Arc::new(Metrics::new().map_err(io::Error::other)?);
     let trusted_proxies: Arc<[Network]> = config.tls.trusted_proxies.as_slice().into();
     let service = tower::service_fn(move |mut request: Request<Body>| {
-        mark_plaintext(&mut request, &trusted_proxies);
+        mark_origin(&mut request, &trusted_proxies);
         let is_stream = !decoding::is_call(request.uri().path());
         let forwarded = upstream(request, is_stream);
         let failed = |(reason, text): (Reason, String)| ApiError::new(reason, text).into_status().into_http();
@@ -62,11 +62,16 @@ pub async fn serve_gateway(
     }
 }
 
-/// Marks a request that has crossed the network in plaintext. A node sees only the gateway's connection, which may be
-/// encrypted or local, and only a node knows whether the cluster is secured.
-fn mark_plaintext(request: &mut Request<Body>, trusted_proxies: &[Network]) {
-    let is_private = |client: &Connection| client.is_encrypted() || may_use_plaintext(client.from(), trusted_proxies);
-    if !request.extensions().get().is_some_and(is_private) {
+/// Marks a request that comes from another machine, and one that has crossed the network in plaintext. A node sees only
+/// the gateway's connection, which may be encrypted or local, and only a node knows whether the cluster is secured.
+fn mark_origin(request: &mut Request<Body>, trusted_proxies: &[Network]) {
+    let client = request.extensions().get::<Connection>();
+    let address = client.and_then(Connection::from);
+    let is_encrypted = client.is_some_and(Connection::is_encrypted);
+    if !is_loopback(address) {
+        request.headers_mut().insert(REMOTE_CLIENT, HeaderValue::from_static("1"));
+    }
+    if !is_encrypted && !may_use_plaintext(address, trusted_proxies) {
         request.headers_mut().insert(PLAINTEXT_CLIENT, HeaderValue::from_static("1"));
     }
 }
