@@ -9,7 +9,7 @@ fail() {
     exit 1
 }
 
-[[ $# -eq 3 ]] || fail "usage: release.sh BINARY VERSION OUTPUT_DIRECTORY"
+[[ $# -ge 3 ]] || fail "usage: release.sh BINARY VERSION OUTPUT_DIRECTORY [MATURIN ARGUMENTS]"
 [[ -f "$1" && -x "$1" ]] || fail "$1 isn't a program"
 binary="$(realpath "$1")"
 version="$2"
@@ -45,7 +45,7 @@ export QUORATE_NOTICES="$scratch/$name/THIRD-PARTY-NOTICES.txt"
 tar -czf "$files/$name.tar.gz" --sort=name --owner=0 --group=0 --numeric-owner -C "$scratch" "$name"
 
 cluster-configs/debian/build.sh "$program" "$version" "$files/quorate_${version}_$(dpkg --print-architecture).deb"
-QUORATE_BIN="$program" sdks/python-server/build.sh "$files"
+QUORATE_BIN="$program" sdks/python-server/build.sh "$files" "${@:4}"
 
 (cd "$files" && sha256sum -- *) >"$scratch/SHA256SUMS"
 install -D -m 644 -t "$output" "$files"/* "$scratch/SHA256SUMS"

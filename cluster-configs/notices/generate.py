@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
-"""Writes the licence notices of all third-party code in the program `quorate`. Usage: generate.py OUTPUT
+"""Writes the licence notices of all third-party code in the program `quorate`, or in the Python SDK.
 
 cargo-about decides which licence applies to each crate, and fails if deny.toml allows none of them. The notices
 themselves are copied from the crates' sources, from Rust's toolchain, and from `other.txt`. Only the crate registry is
-contacted. If QUORATE_NOTICES names the result of an earlier run, that is copied instead.
+contacted. If QUORATE_NOTICES names the program's notices from an earlier run, they are copied instead.
 """
 
+import argparse
 import html
 import json
 import os
@@ -44,7 +45,7 @@ IN_COMMENTS = {
 
 INTRODUCTION = """Third-party notices of Quorate
 
-The program `quorate` contains the works that this file lists. Where a work offers a choice of licences, Quorate uses
+{product} contains the works that this file lists. Where a work offers a choice of licences, Quorate uses
 the one that is named here. The work's own files are reproduced in full, and may mention the others too.
 """
 
@@ -56,8 +57,8 @@ def output(*command: str | Path) -> str:
     return subprocess.check_output(command, cwd=ROOT, encoding="utf-8").strip()
 
 
-def linked_crates() -> set[str]:
-    """The names and versions of the crates below `quorate-cli`.
+def linked_crates(root: str) -> set[str]:
+    """The names and versions of the crates below `root`.
 
     A release is built with `--workspace`. The features of other members then add crates, so this reads the whole tree.
     """
@@ -69,7 +70,7 @@ def linked_crates() -> set[str]:
         if len(parents) > 1:
             dependencies[parents[-2]].add(parents[-1])
     linked: set[str] = set()
-    found = {it for it in dependencies if it.startswith("quorate-cli ")}
+    found = {it for it in dependencies if it.startswith(f"{root} ")}
     while found:
         linked |= found
         found = {it for crate in found for it in dependencies[crate]} - linked
@@ -114,9 +115,9 @@ def section(title: str, text: str) -> str:
     return "\n".join(["=" * 120, title, "=" * 120, "", text.strip("\n").rstrip(), ""])
 
 
-def crate_sections() -> Iterator[str]:
+def crate_sections(root: str) -> Iterator[str]:
     """The list of crates, their notices, and the standard texts of their licences. Equal notices stand once."""
-    linked = linked_crates()
+    linked = linked_crates(root)
     crates: dict[str, Crate] = {}
     chosen: dict[str, list[str]] = defaultdict(list)
     standard_texts = {}
@@ -162,15 +163,21 @@ def console_sections() -> Iterator[str]:
 
 
 def main() -> None:
-    if len(sys.argv) != 2:
-        sys.exit("usage: generate.py OUTPUT")
-    if earlier := os.environ.get("QUORATE_NOTICES"):
-        shutil.copyfile(earlier, sys.argv[1])
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--python-sdk", action="store_true", help="cover the Python SDK instead of the program")
+    parser.add_argument("output", type=Path)
+    options = parser.parse_args()
+    if not options.python_sdk and (earlier := os.environ.get("QUORATE_NOTICES")):
+        shutil.copyfile(earlier, options.output)
         return
     # The other commands are offline, and read the crates of all platforms.
     output("cargo", "fetch", "--locked")
-    sections = [*crate_sections(), *console_sections(), read(HERE / "other.txt"), *standard_library_sections()]
-    Path(sys.argv[1]).write_text("\n".join([INTRODUCTION, *sections]), encoding="utf-8")
+    if options.python_sdk:
+        sections = [INTRODUCTION.format(product="The Python SDK"), *crate_sections("quorate-python")]
+    else:
+        sections = [INTRODUCTION.format(product="The program `quorate`"), *crate_sections("quorate-cli")]
+        sections += [*console_sections(), read(HERE / "other.txt")]
+    options.output.write_text("\n".join([*sections, *standard_library_sections()]), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -94,7 +94,7 @@ class User:
         path = os.pathsep.join([str(directory / "bin"), str(Path(sys.executable).parent), os.environ["PATH"]])
         self.env = {**os.environ, **cluster.env, "PATH": path, "PYTHONDONTWRITEBYTECODE": "1"}
         self.env |= {"https_proxy": DEAD_PROXY, "http_proxy": DEAD_PROXY, "no_proxy": "127.0.0.1"}
-        self.env |= {"QUORATE_SERVER": ",".join(cluster.servers), "PYTHONPATH": str(ROOT / "sdks/python/src")}
+        self.env |= {"QUORATE_SERVER": ",".join(cluster.servers)}
 
     def shell(self, commands: str) -> list[str]:
         commands = commands.replace("127.0.0.1:8080", self.gateway)

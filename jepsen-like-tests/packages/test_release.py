@@ -62,7 +62,7 @@ def test_the_wheels_have_the_version_and_the_program(wheels):
 def test_the_wheels_can_be_published(wheels):
     assert run(sys.executable, "-m", "twine", "check", "--strict", *wheels.files).count("PASSED") == 2
     client, server = wheels.files
-    assert client.name.endswith("-py3-none-any.whl")
+    assert "abi3t" in client.name and client.name.endswith(f"manylinux_2_28_{platform.machine()}.whl")
     confirmed = json.loads(run(sys.executable, "-m", "auditwheel", "show", "--json", server))["overall_tag"]
     tag = rf"manylinux_2_(\d+)_{platform.machine()}"
     assert int(re.search(tag, server.name)[1]) >= int(re.fullmatch(tag, confirmed)[1])

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the wheels of the Python SDK and of the program, and tests them in a new virtual environment.
 #
-#   QUORATE_BIN=path/to/quorate build.sh OUTPUT_DIRECTORY
+#   QUORATE_BIN=path/to/quorate build.sh OUTPUT_DIRECTORY [MATURIN ARGUMENTS]
 set -euo pipefail
 
 output="$(realpath --canonicalize-missing "${1:?name the directory for the wheels}")"
@@ -11,7 +11,10 @@ source "$server/../python/tools/environment.sh"
 find_quorate
 "$server/../../cluster-configs/notices/check-program.sh" "$QUORATE_BIN"
 scratch="$(mktemp -d)"
-trap 'rm -rf "$scratch"' EXIT
+trap 'rm -rf "$scratch" "$sdk/LICENSE-THIRD-PARTY.txt"' EXIT
+
+"$server/../../cluster-configs/notices/generate.py" --python-sdk "$sdk/LICENSE-THIRD-PARTY.txt"
+build_wheel --release --out "$scratch/wheels" "${@:2}"
 
 # As in the Debian package, the symbols stay for backtraces.
 strip --strip-debug -o "$scratch/quorate" "$QUORATE_BIN"
@@ -20,10 +23,8 @@ copy="$scratch/sdks/python-server"
 install -D -m 644 -t "$copy" "$server"/{LICENSE,README.md,hatch_build.py,pyproject.toml}
 cp "$server/../../Cargo.toml" "$scratch"
 "$server/../../cluster-configs/notices/generate.py" "$copy/THIRD-PARTY-NOTICES.txt"
-for project in "$sdk" "$copy"; do
-    cd "$project"
-    QUORATE_BIN="$scratch/quorate" python -m hatchling build --target wheel --directory "$scratch/wheels"
-done
+cd "$copy"
+QUORATE_BIN="$scratch/quorate" python -m hatchling build --target wheel --directory "$scratch/wheels"
 cd "$server"
 QUORATE_WHEELS="$scratch/wheels" pytest -rfEs -p no:cacheprovider --timeout 600 --basetemp "$scratch/tests" "$server"
 install --verbose -D -m 644 -t "$output" "$scratch"/wheels/*.whl

@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import venv
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -62,3 +63,27 @@ def test_the_pytest_fixture_finds_the_program(scripts: Path, env: dict[str, str]
     [code] = [code for code in examples("docs/clients/python.md") if "quorate_client" in code]
     Path("test_orders.py").write_text(code)
     subprocess.check_call([scripts / "pytest", "-q"], env=env)
+
+
+def test_the_sdk_has_the_notices_of_its_core() -> None:
+    [wheel] = Path(os.environ["QUORATE_WHEELS"]).glob("quorate-*.whl")
+    [notices] = zipfile.Path(wheel).glob("*.dist-info/licenses/LICENSE-THIRD-PARTY.txt")
+    text = notices.read_text()
+    assert "\npyo3 " in text and "rocksdb" not in text
+
+
+def test_pip_builds_the_sdk_from_a_git_url_without_a_cxx_compiler(scripts: Path, tmp_path: Path) -> None:
+    repository, installed = tmp_path / "repository", tmp_path / "installed"
+    # A new repository has the uncommitted changes too, and is never shallow, which pip couldn't clone.
+    git = ["git", f"--git-dir={repository}", "-c", "user.name=test", "-c", "user.email=test@example.com"]
+    subprocess.check_call([*git, "init", "--quiet", "--bare"])
+    for arguments in (["add", "."], ["commit", "--quiet", "--no-gpg-sign", "--message", "sources"]):
+        subprocess.check_call([*git, "--work-tree=.", *arguments], cwd=ROOT)
+
+    build = {"CXX": "false", "CARGO_TARGET_DIR": str(tmp_path / "target"), "MATURIN_PEP517_ARGS": "--profile client"}
+    url = f"git+{repository.as_uri()}#subdirectory=sdks/python"
+    subprocess.check_call([scripts / "pip", "install", "--no-deps", "--target", installed, url], env=os.environ | build)
+
+    program = "import quorate; quorate.Client().close(); print(quorate.__file__)"
+    printed = subprocess.check_output([scripts / "python", "-c", program], cwd=installed, text=True)
+    assert printed == f"{installed / 'quorate/__init__.py'}\n"

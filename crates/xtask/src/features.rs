@@ -13,13 +13,16 @@ pub(crate) const SHARED: [&str; 2] = ["--package=quorate-workspace-hack", "--pac
 pub(crate) const BUILD_LIKE_TESTS: [&str; 6] =
     ["build", "--locked", SHARED[0], SHARED[1], "--package=quorate-jepsen", "--examples"];
 
+/// The beginnings of the names of crates that no Rust test links.
+const BUILT_APART: [&str; 3] = ["xtask ", "quorate-python ", "pyo3"];
+
 /// Fails if the workspace has a dependency or a feature that [`SHARED`] doesn't select.
 pub(crate) fn check(workspace: &Workspace) -> Result<Done, Failure> {
     // Build dependencies are left out: `cargo tree` merges them with equal normal ones, and then omits lines.
     let arguments = ["tree", "--locked", "--edges=normal,dev,no-proc-macro", "--prefix=none", "--format={p} {f}"];
     let crates = |packages: &[&str]| {
         let tree = output(workspace.cargo(&arguments).args(packages))?;
-        let lines = tree.lines().filter(|line| !line.starts_with("xtask "));
+        let lines = tree.lines().filter(|line| !BUILT_APART.iter().any(|name| line.starts_with(name)));
         Ok(BTreeSet::from_iter(lines.map(|line| line.trim_end_matches("(*)").trim().to_owned())))
     };
     let lacking = Vec::from_iter(&crates(&["--workspace"])? - &crates(&SHARED)?);

@@ -4,9 +4,9 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::steps::{Failure, Steps, output, run};
+use crate::steps::{Failure, Steps, run};
 use crate::tasks::BUILD_ADVICE;
-use crate::toolchain::{Toolchain, provide_llvm_tools};
+use crate::toolchain::{Toolchain, host, provide_llvm_tools};
 use crate::workspace::Workspace;
 use crate::{rocksdb, setup, tools};
 
@@ -25,7 +25,7 @@ pub(crate) fn build(workspace: &mut Workspace, steps: &mut Steps) -> Result<Path
     let directory = workspace.target.join("optimised");
     let counters = directory.join("counters");
     let profile = directory.join("quorate.profdata");
-    let host = output(workspace.command("rustc").args(["--print", "host-tuple"]))?.trim().to_owned();
+    let host = host(workspace)?;
     let binary = directory.join(&host).join("release/quorate");
 
     let mut provided = None;
@@ -40,7 +40,7 @@ pub(crate) fn build(workspace: &mut Workspace, steps: &mut Steps) -> Result<Path
 
     let compile = |flag: String| {
         let mut cargo = workspace.cargo(&["build", "--locked", "--workspace", "--bin", "quorate", "--release"]);
-        toolchain.configure(&mut cargo, &host, flag);
+        toolchain.configure(&mut cargo, &host, Some(flag));
         run(cargo.env("CARGO_TARGET_DIR", &directory).env("ROCKSDB_LIB_DIR", &library), BUILD_ADVICE)
     };
     steps.run("instrumented build", || compile(format!("-Cprofile-generate={}", counters.display())))?;

@@ -7,7 +7,7 @@ use clap::Args;
 
 use crate::steps::{Done, Failure, Steps, run};
 use crate::tasks::BUILD_ADVICE;
-use crate::toolchain::Toolchain;
+use crate::toolchain::{GLIBC, Toolchain, host};
 use crate::workspace::Workspace;
 use crate::{optimise, pytest, rocksdb, setup, tools};
 
@@ -61,12 +61,7 @@ impl Package {
         }
 
         let release = workspace.built("package", "release");
-        steps.run("files of the release", || {
-            // It may hold the files of another version.
-            _ = fs::remove_dir_all(&release);
-            let mut build = workspace.command(workspace.root.join("cluster-configs/release.sh"));
-            run(build.arg(&binary).arg(env!("CARGO_PKG_VERSION")).arg(&release), "Read the first failure above.")
-        })?;
+        steps.run("files of the release", || build_files(&workspace, &binary, &release))?;
         steps.run("tests", || self.test(&workspace, &release))?;
         steps.finish("package", "")
     }
@@ -91,6 +86,17 @@ impl Package {
         }
         run(tests.env("QUORATE_RELEASE", release).envs(package), "Read the first failure above.")
     }
+}
+
+fn build_files(workspace: &Workspace, binary: &Path, release: &Path) -> Result<Done, Failure> {
+    // It may hold the files of another version.
+    _ = fs::remove_dir_all(release);
+    let mut build = workspace.command(workspace.root.join("cluster-configs/release.sh"));
+    build.arg(binary).arg(env!("CARGO_PKG_VERSION")).arg(release).env("CARGO_TARGET_DIR", &workspace.target);
+    // maturin refuses to build the Python SDK's wheel if its core needs a newer glibc.
+    build.arg(format!("--compatibility=manylinux_{}", GLIBC.replace('.', "_")));
+    Toolchain::provide(workspace)?.configure(&mut build, &host(workspace)?, None);
+    run(&mut build, "Read the first failure above.")
 }
 
 fn pack(workspace: &Workspace, binary: &Path, package: &Path) -> Result<Done, Failure> {

@@ -112,6 +112,11 @@ impl Selection {
             if self.tools().contains(&tools::MAVEN) && tools::missing(workspace, &[tools::MAVEN]).is_empty() {
                 kafka::compile(workspace)?;
             }
+            if self.parts().any(|(_, part)| matches!(part.tests, Tests::Clients(_)))
+                && tools::missing(workspace, &[tools::PYTHON]).is_empty()
+            {
+                clients::build_python_sdk(workspace)?;
+            }
             Ok(Done::Passed)
         })?;
         Ok(built)

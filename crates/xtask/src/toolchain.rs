@@ -12,7 +12,7 @@ use crate::steps::{Failure, output, run};
 use crate::workspace::Workspace;
 
 /// The oldest glibc on which a released binary runs. RHEL 8 has it.
-const GLIBC: &str = "2.28";
+pub(crate) const GLIBC: &str = "2.28";
 const GCC: u32 = 16;
 
 /// A subdirectory that has only the static C++ library. The linker searches it first.
@@ -66,18 +66,23 @@ impl Toolchain {
         self.program("g++")
     }
 
-    /// Makes `cargo` compile and link for `target` with this toolchain, and pass `flag` to rustc.
-    pub(crate) fn configure(&self, cargo: &mut Command, target: &str, flag: String) {
-        let flags = [
+    /// Makes `cargo` or maturin compile and link for `target` with this toolchain, and pass `flag` to rustc.
+    pub(crate) fn configure(&self, cargo: &mut Command, target: &str, flag: Option<String>) {
+        let mut flags = vec![
             format!("-Clinker={}", self.program("gcc").display()),
             format!("-Clink-arg=-specs={}", self.directory.join(SPECS).display()),
             format!("-Lnative={}", self.directory.join(STATIC_LIBRARIES).display()),
-            flag,
         ];
+        flags.extend(flag);
         // With `--target`, build scripts and macros don't get the flags.
         cargo.args(["--target", target, "--config", &format!("target.{target}.rustflags={flags:?}")]);
         cargo.env("CC", self.program("gcc")).env("CXX", self.cxx());
     }
+}
+
+/// The target that rustc compiles for by default.
+pub(crate) fn host(workspace: &Workspace) -> Result<String, Failure> {
+    Ok(output(workspace.command("rustc").args(["--print", "host-tuple"]))?.trim().to_owned())
 }
 
 /// Installs the tools of rustc's own LLVM, and returns their directory. Other versions may not read rustc's counters.

@@ -1,7 +1,6 @@
 """The promises of docs/clients/python.md that the page's own run doesn't show."""
 
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -40,19 +39,3 @@ def test_the_fixture_works_in_another_project(tmp_path: Path) -> None:
     [code] = [code for code, _ in EXAMPLES if "quorate_client" in code]
     (tmp_path / "test_orders.py").write_text(code)
     subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, timeout=TIMEOUT, check=True)
-
-
-def test_pip_installs_the_package_from_a_git_url(client: Client, tmp_path: Path) -> None:
-    clone, installed = tmp_path / "clone", tmp_path / "installed"
-    shutil.copytree(Path(__file__).parents[1], clone / "sdks/python")
-    git = ["git", "-C", str(clone), "-c", "user.name=test", "-c", "user.email=test@example.com"]
-    for arguments in (["init", "--quiet"], ["add", "."], ["commit", "--quiet", "--no-gpg-sign", "--message", "sdk"]):
-        subprocess.run([*git, *arguments], check=True)
-    # The dependencies and the build backend are those of this environment.
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-build-isolation", "--no-compile"]
-    subprocess.run([*pip, "--target", installed, f"git+{clone.as_uri()}#subdirectory=sdks/python"], check=True)
-    code, output = EXAMPLES[0]
-    printed = subprocess.check_output(
-        [sys.executable, "-c", code + "print(quorate.__file__)"], cwd=installed, text=True
-    )
-    assert printed == f"{output}{installed / 'quorate/__init__.py'}\n"

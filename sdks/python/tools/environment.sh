@@ -26,10 +26,20 @@ find_quorate() {
     export QUORATE_BIN
 }
 
+# Runs `maturin build`. The core has a target directory of its own, because its crates have fewer features than those
+# of the workspace, and it must not wait for the lock of a running build.
+build_wheel() {
+    (cd "$sdk" && CARGO_TARGET_DIR="$work/core" maturin build "$@")
+}
+
+build_test_wheel() {
+    rm -rf "$work/dist"
+    build_wheel --profile dev --compatibility linux --compression-method stored --out "$work/dist"
+}
+
 # The tests use the installed wheel, so they notice a file that it lacks.
 install_wheel() {
-    rm -rf "$work/dist"
-    (cd "$sdk" && python -m hatchling build --target wheel --directory "$work/dist")
+    build_test_wheel
     pip install --quiet --no-compile --no-deps --no-index --force-reinstall "$work"/dist/*.whl
     pip check
 }

@@ -5,7 +5,7 @@ use toml::{Table, Value};
 
 /// A crate and the crates of this workspace that it may depend on. What is not listed is forbidden;
 /// a new crate needs a row.
-const ARROWS: [(&str, &[&str]); 27] = [
+const ARROWS: [(&str, &[&str]); 28] = [
     ("quorate-types", &[]),
     ("quorate-model", &["quorate-types"]),
     ("quorate-proto", &[]),
@@ -17,6 +17,7 @@ const ARROWS: [(&str, &[&str]); 27] = [
     ("quorate-storage", &["quorate-encryption", "quorate-model"]),
     ("quorate-consensus", &["quorate-storage", "quorate-model", "quorate-proto"]),
     ("quorate-client", &["quorate-proto", "quorate-types"]),
+    ("quorate-python", &["quorate-client", "quorate-proto", "quorate-types"]),
     ("quorate-archive", &["quorate-client", "quorate-encryption", "quorate-objects", "quorate-proto", "quorate-model"]),
     ("quorate-gateway", &["quorate-proto", "quorate-model"]),
     (
