@@ -71,7 +71,8 @@ async def with_quorate(servers: str, name: str, count: int, load: str) -> None:
         await client.topics.delete(name)
 
 
-async def with_nats(servers: str, name: str, count: int, load: str) -> None:
+async def nats_leader(servers: str, name: str) -> str:
+    """Creates a stream, and returns the address of its leader. Quorate's SDK connects to the leader too."""
     connection = await nats.connect(servers.split(",")[0])
     stream = connection.jetstream(timeout=2)
     deadline = time.monotonic() + START_SECONDS
@@ -85,10 +86,12 @@ async def with_nats(servers: str, name: str, count: int, load: str) -> None:
                 raise
             await asyncio.sleep(0.2)
     await connection.close()
-
-    # Connects to the stream's leader, as Quorate's SDK does.
     assert info.cluster and info.cluster.leader
-    connection = await nats.connect(servers.split(",")[int(info.cluster.leader.removeprefix("n"))])
+    return servers.split(",")[int(info.cluster.leader.removeprefix("n"))]
+
+
+async def with_nats(servers: str, name: str, count: int, load: str) -> None:
+    connection = await nats.connect(await nats_leader(servers, name))
     stream = connection.jetstream(publish_async_max_pending=IN_FLIGHT)
     if load == "tasks":
         await measure_tasks(count, partial(stream.publish, name))

@@ -1,8 +1,6 @@
 """Starts three nodes of each broker, runs the clients in interleaved rounds, and prints a table of medians.
 
-In a round, a client publishes random messages of 1 KiB to a new partition or stream with three replicas. In the load
-`pipelined` it has 1,000 in flight, and then consumes and acknowledges them. In the load `tasks`, 256 tasks each await
-one publish at a time. The client prints the seconds and the processor seconds of each step.
+README.md describes the loads. A client prints the seconds and the CPU seconds of each of its steps.
 """
 
 import argparse
@@ -14,19 +12,48 @@ import socket
 import subprocess
 import sys
 import tempfile
+import uuid
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
 from quorate.testing import DevCluster
 
-BROKERS = ("quorate", "nats")
-STEPS = {"pipelined": ("publish", "consume"), "tasks": ("256 tasks",)}
+HERE = Path(__file__).parent
 
 # By step, its `seconds` and `cpu_seconds`.
-Round = dict[str, dict[str, float]]
+type Round = dict[str, dict[str, float]]
+
+
+@dataclass(frozen=True)
+class Case:
+    """One client under one load."""
+
+    client: str
+    load: str
+    count: int
+    # The arguments of the interpreter. The other languages have none.
+    script: tuple[str, ...] = ()
+
+    @property
+    def peer(self) -> str:
+        return "NATS with fsync" if self.load == "loop" else "NATS"
+
+
+def cases(options: argparse.Namespace) -> Iterator[Case]:
+    messages = options.python_messages
+    for load in ("pipelined", "tasks"):
+        yield Case("Python, asyncio", load, messages, (str(HERE / "client.py"),))
+        yield Case("Go", load, options.go_messages)
+    yield Case("Rust (beside nats.go)", "tasks", options.rust_messages)
+    for style in ("blocking", "asyncio"):
+        script = (str(HERE / "python_loads.py"), style)
+        for load, count in (("small", messages * 2), ("loop", messages // 20), ("request", messages // 10)):
+            yield Case(f"Python, {style}", load, count, script)
+    yield Case("Python, blocking", "script", messages // 2_000, (str(HERE / "python_loads.py"), "blocking"))
 
 
 def free_addresses(count: int) -> list[str]:
@@ -36,15 +63,17 @@ def free_addresses(count: int) -> list[str]:
 
 
 @contextmanager
-def nats_cluster(binary: str) -> Iterator[list[str]]:
-    """Runs JetStream with its default durability: no fsync before an acknowledgement."""
+def nats_cluster(binary: str, *, fsync: bool) -> Iterator[list[str]]:
+    """Runs JetStream. By default, it doesn't sync before an acknowledgement."""
+    sync = ", sync_interval: always" if fsync else ""
     addresses = free_addresses(6)
     routes = ", ".join(f"nats://{address}" for address in addresses[3:])
     with tempfile.TemporaryDirectory(prefix="nats-") as directory, ExitStack() as stack:
         for node in range(3):
             config = Path(directory, f"n{node}.conf")
             config.write_text(
-                f'server_name: n{node}\nlisten: {addresses[node]}\njetstream {{ store_dir: "{directory}/{node}" }}\n'
+                f"server_name: n{node}\nlisten: {addresses[node]}\n"
+                f'jetstream {{ store_dir: "{directory}/{node}"{sync} }}\n'
                 f"cluster {{ name: bench, listen: {addresses[3 + node]}, routes: [{routes}] }}\n"
             )
             process = stack.enter_context(subprocess.Popen([binary, "-c", config], stderr=subprocess.DEVNULL))
@@ -52,9 +81,9 @@ def nats_cluster(binary: str) -> Iterator[list[str]]:
         yield addresses[:3]
 
 
-def client_round(command: list[str], broker: str, servers: list[str], name: str, count: int, load: str) -> Round:
-    arguments = [broker, ",".join(servers), name, str(count), load]
-    result: Round = json.loads(subprocess.check_output([*command, *arguments], timeout=300))
+def client_round(program: str, case: Case, broker: str, servers: list[str]) -> Round:
+    arguments = [*case.script, broker, ",".join(servers), f"bench-{uuid.uuid4().hex}", str(case.count), case.load]
+    result: Round = json.loads(subprocess.check_output([program, *arguments], timeout=300))
     return result
 
 
@@ -67,60 +96,73 @@ def rust_round(cluster: DevCluster, count: int) -> Round:
     return {"256 tasks": {"seconds": result["seconds"], "cpu_seconds": result["client_cpu_seconds"]}}
 
 
-def row(title: str, count: int, results: list[list[dict[str, float]]]) -> str:
-    """Formats the rounds of one step. `results` has those of Quorate, and then those of NATS."""
-    rates = [[count / it["seconds"] for it in rounds] for rounds in results]
-    cells = [f"{median(it):,.0f} ({min(it):,.0f}–{max(it):,.0f})" for it in rates]
-    cells.append(f"{median(ours / theirs for ours, theirs in zip(*rates, strict=True)):.2f}")
-    cells += [f"{median(it['cpu_seconds'] for it in rounds) / count * 1e6:.1f}" for rounds in results]
-    return f"| {title} | {' | '.join(cells)} |"
+def row(case: Case, step: str, rounds: dict[str, list[Round]]) -> str:
+    """Formats one step. `rounds` has the results of "Quorate", the case's peer, and perhaps "earlier"."""
+    rates = {side: [case.count / result[step]["seconds"] for result in results] for side, results in rounds.items()}
+
+    def rate(side: str) -> str:
+        return f"{median(rates[side]):,.0f} ({min(rates[side]):,.0f}–{max(rates[side]):,.0f})"
+
+    def ratio(side: str) -> str:
+        if side not in rates:
+            return ""
+        return f"{median(ours / theirs for ours, theirs in zip(rates['Quorate'], rates[side], strict=True)):.2f}"
+
+    def cpu(side: str) -> str:
+        return f"{median(result[step]['cpu_seconds'] for result in rounds[side]) / case.count * 1e6:.1f}"
+
+    cells = [rate("Quorate"), rate(case.peer), ratio(case.peer), cpu("Quorate"), cpu(case.peer), ratio("earlier")]
+    return f"| {case.client}, {step} | {' | '.join(cells)} |"
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="run.sh", description=__doc__)
+    parser.add_argument("--go-client", required=True, help=argparse.SUPPRESS)
+    parser.add_argument("--earlier-python", help=argparse.SUPPRESS)
+    parser.add_argument("--rounds", type=int, default=5, help="default: 5")
+    parser.add_argument("--python-messages", type=int, default=20_000, help="scales Python's loads; 0 skips Python")
+    parser.add_argument("--go-messages", type=int, default=60_000, help="per round; 0 skips Go")
+    parser.add_argument("--rust-messages", type=int, default=60_000, help="per round of `tasks`; 0 skips Rust")
+    loads = ["pipelined", "tasks", "small", "loop", "request", "script"]
+    parser.add_argument("--load", choices=loads, action="append", help="can be repeated; default: all")
+    return parser.parse_args()
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="run.sh", description=__doc__)
-    parser.add_argument("--go-client", required=True, help=argparse.SUPPRESS)
-    parser.add_argument("--rounds", type=int, default=5, help="default: 5")
-    parser.add_argument("--python-messages", type=int, default=20_000, help="per round; 0 skips Python")
-    parser.add_argument("--go-messages", type=int, default=60_000, help="per round; 0 skips Go")
-    parser.add_argument("--rust-messages", type=int, default=60_000, help="per round of `tasks`; 0 skips Rust")
-    parser.add_argument("--load", choices=list(STEPS), help="default: both")
-    options = parser.parse_args()
+    options = parse_options()
     if not (nats := shutil.which(os.environ.get("NATS_SERVER") or "nats-server")):
         sys.exit("put nats-server in PATH, or set NATS_SERVER")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    clients = {
-        "Python": ([sys.executable, str(Path(__file__).with_name("client.py"))], options.python_messages),
-        "Go": ([options.go_client], options.go_messages),
-        # Only NATS gets this command.
-        "Rust": ([options.go_client], options.rust_messages),
-    }
-    loads = [options.load] if options.load else list(STEPS)
-    cases = [
-        (load, language, command, count)
-        for load in loads
-        for language, (command, count) in clients.items()
-        if count and (language != "Rust" or load == "tasks")
-    ]
-    results = defaultdict(list)
-    with nats_cluster(nats) as nats_servers, DevCluster(nodes=3) as cluster:
-        servers = {"quorate": cluster.servers, "nats": nats_servers}
+    chosen = [case for case in cases(options) if case.count and (not options.load or case.load in options.load)]
+    results: dict[Case, dict[str, list[Round]]] = {case: defaultdict(list) for case in chosen}
+
+    with (
+        nats_cluster(nats, fsync=False) as plain,
+        nats_cluster(nats, fsync=True) as syncing,
+        DevCluster(nodes=3) as cluster,
+    ):
+
+        def run(case: Case, side: str) -> Round:
+            program = sys.executable if case.script else options.go_client
+            if side == case.peer:
+                return client_round(program, case, "nats", plain if side == "NATS" else syncing)
+            if case.client.startswith("Rust"):
+                return rust_round(cluster, case.count)
+            program = options.earlier_python if side == "earlier" else program
+            return client_round(program, case, "quorate", cluster.servers)
+
         for number in range(options.rounds):
-            for load, language, command, count in cases:
-                name = f"{language.lower()}-{load}-{number}"
-                for broker in BROKERS[:: -1 if number % 2 else 1]:
-                    if (language, broker) == ("Rust", "quorate"):
-                        result = rust_round(cluster, count)
-                    else:
-                        result = client_round(command, broker, servers[broker], name, count, load)
-                    results[load, language, broker].append(result)
+            for case in chosen:
+                sides = ["Quorate", case.peer, *(["earlier"] if case.script and options.earlier_python else [])]
+                for side in sides[:: -1 if number % 2 else 1]:
+                    results[case][side].append(run(case, side))
+
     print(subprocess.check_output([nats, "--version"], text=True))
-    print("| client | Quorate, messages/s | NATS, messages/s | Quorate / NATS | Quorate, µs | NATS, µs |")
-    print("|---|---|---|---|---|---|")
-    for load, language, _, count in cases:
-        title = "Rust (beside nats.go)" if language == "Rust" else language
-        for step in STEPS[load]:
-            rounds = [[result[step] for result in results[load, language, broker]] for broker in BROKERS]
-            print(row(f"{title}, {step}", count, rounds))
+    print("| client | Quorate, a second | NATS, a second | Quorate / NATS | Quorate, µs | NATS, µs | now / earlier |")
+    print("|---|---|---|---|---|---|---|")
+    for case, rounds in results.items():
+        for step in rounds["Quorate"][0]:
+            print(row(case, step, rounds))
 
 
 if __name__ == "__main__":
