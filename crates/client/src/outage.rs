@@ -47,11 +47,20 @@ pub(crate) async fn wait_out<T, F>(waits: bool, name: &str, call: impl Fn() -> F
 where
     F: Future<Output = Result<T, ClientError>>,
 {
+    wait_out_for(if waits { FOREVER } else { Duration::ZERO }, name, call).await
+}
+
+/// Makes an idempotent call for the resource `name`, and repeats it during an outage until `patience` has passed.
+pub(crate) async fn wait_out_for<T, F>(patience: Duration, name: &str, call: impl Fn() -> F) -> Result<T, ClientError>
+where
+    F: Future<Output = Result<T, ClientError>>,
+{
+    let began = Instant::now();
     let mut log = OutageLog::default();
     loop {
         // Boxed, so that the futures of the callers stay small.
         match Box::pin(call()).await {
-            Err(error) if waits && is_outage(&error) => log.warn(name, &error),
+            Err(error) if is_outage(&error) && began.elapsed() < patience => log.warn(name, &error),
             outcome => return outcome,
         }
         sleep(PAUSE).await;
