@@ -1,19 +1,9 @@
-"""The SDK's error type, and its conversion from gRPC statuses."""
+"""The SDK's errors and its logger, and checks of arguments."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
-import grpc
-from google.protobuf.message import DecodeError
-
-from . import v1
-from .v1 import _status_pb2
-from .v1._reasons import REASONS
-
-_Code = grpc.StatusCode
-_CLIENT_REASONS = {"CONNECTION_LOST": (True, True), "CLIENT_CLOSED": (False, False)}
-_TRANSIENT = {code.value[0] for code in (_Code.UNAVAILABLE, _Code.RESOURCE_EXHAUSTED, _Code.DEADLINE_EXCEEDED)}
-_REFUSED = {_Code.UNIMPLEMENTED, _Code.UNAUTHENTICATED, _Code.PERMISSION_DENIED, _Code.INVALID_ARGUMENT}
+lazy import logging
 
 
 @dataclass(eq=False)
@@ -54,43 +44,9 @@ class PermanentError(Exception):
     """
 
 
-def error_for(reason: str, message: str, code: int = 0) -> QuorateError:
-    """Classifies an error by its reason, or by its gRPC code if the reason is newer than this client."""
-    known = REASONS.get(reason) or _CLIENT_REASONS.get(reason)
-    maybe_executed, retryable = known or (True, code in _TRANSIENT)
-    return QuorateError(reason, message, maybe_executed, retryable)
-
-
-def from_result(wire: v1.PublishError) -> QuorateError:
-    """Converts the error of one message or batch within a successful call."""
-    error = error_for(wire.reason, wire.message, wire.code)
-    return replace(error, metadata=dict(wire.metadata), retry_after=wire.retry_after_ms / 1000)
-
-
-def from_status(status: grpc.aio.AioRpcError) -> QuorateError:
-    # A forked process has its own copy of the enum.
-    code, message = grpc.StatusCode[status.code().name], status.details() or ""
-    info, retry = _status_pb2.ErrorInfo(), _status_pb2.RetryInfo()
-    details = (status.trailing_metadata() or grpc.aio.Metadata()).get("grpc-status-details-bin")
-    try:
-        for detail in _status_pb2.Status.FromString(details if isinstance(details, bytes) else b"").details:
-            if detail.type_url.endswith("/google.rpc.ErrorInfo"):
-                info.ParseFromString(detail.value)
-            elif detail.type_url.endswith("/google.rpc.RetryInfo"):
-                retry.ParseFromString(detail.value)
-    except DecodeError:
-        info.Clear()
-    if info.domain == "quorate":
-        error = error_for(info.reason, message, code.value[0])
-        return replace(error, metadata=dict(info.metadata), retry_after=retry.retry_delay.ToMilliseconds() / 1000)
-    # The status comes from the local transport or from a proxy. gRPC reports a reset stream as INTERNAL.
-    if code in (_Code.UNAVAILABLE, _Code.CANCELLED, _Code.UNKNOWN, _Code.INTERNAL):
-        return error_for("CONNECTION_LOST", message)
-    if code == _Code.OUT_OF_RANGE and "message length too large" in message:
-        return error_for("BATCH_TOO_LARGE", message)
-    if code in _REFUSED:
-        return QuorateError(code.name, message)
-    return error_for(code.name, message, code.value[0])
+def logger() -> logging.Logger:
+    """Imports `logging` only when there is something to log, because that import slows down a program's start."""
+    return logging.getLogger("quorate")
 
 
 def describe(error: BaseException, bytes_max: int) -> str:
