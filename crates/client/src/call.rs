@@ -1,5 +1,7 @@
 //! Unary RPCs to any node, retried with backoff and on other nodes until the deadline.
 
+mod encoded;
+
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -14,6 +16,7 @@ use tonic::{Response, Status};
 use tower::Service;
 use tracing::debug;
 
+pub use self::encoded::EncodedCall;
 use crate::connection::KeyedChannel;
 use crate::error::{Cause, ClientError};
 use crate::retry::{Backoff, Deadline, RetrySettings};
@@ -99,7 +102,7 @@ pub(crate) async fn call_lasting<T>(
     let usual = router.retry();
     let retry = RetrySettings { attempt: usual.attempt.saturating_add(time), ..usual };
     let deadline = Deadline::after(usual.total.saturating_add(time));
-    try_nodes_with(router, retry, what, None, deadline, |_, channel| attempt(channel).map(answer_of)).await
+    Attempts::new(router, retry, what, None, deadline).run(|_, channel| attempt(channel).map(answer_of)).await
 }
 
 /// Like [`call`], but saves a hop: the first attempt goes to the leader of `partition`, if that is known.
@@ -126,37 +129,10 @@ pub(crate) async fn try_nodes<T, A: Future<Output = Result<T, ClientError>>>(
     deadline: Deadline,
     attempt: impl FnMut(Arc<str>, TimedChannel) -> A,
 ) -> Answered<T> {
-    try_nodes_with(router, router.retry(), what, partition, deadline, attempt).await
+    Attempts::new(router, router.retry(), what, partition, deadline).run(attempt).await
 }
 
-async fn try_nodes_with<T, A: Future<Output = Result<T, ClientError>>>(
-    router: &Router,
-    retry: RetrySettings,
-    what: &'static str,
-    partition: Option<(TopicRef, u32)>,
-    deadline: Deadline,
-    mut attempt: impl FnMut(Arc<str>, TimedChannel) -> A,
-) -> Answered<T> {
-    let mut attempts = Attempts::new(router, retry, what, partition, deadline);
-    let outcome = loop {
-        let (route, channel) = match attempts.next().await {
-            Ok(next) => next,
-            Err(error) => break Err(error),
-        };
-        let timeout = channel.attempt_timeout;
-        let error = match tokio::time::timeout(timeout, attempt(Arc::clone(&route.connection.address), channel)).await {
-            Ok(Ok(answer)) => break Ok(answer),
-            Ok(Err(error)) => Some(error),
-            Err(_) => None,
-        };
-        if let Err(error) = attempts.pause_after_failure(&route, timeout, error).await {
-            break Err(error);
-        }
-    };
-    Answered { outcome, earlier_attempt_lost: attempts.earlier_attempt_lost }
-}
-
-/// The retries of one call. Nothing here is generic, so this code is compiled once, and not once for each RPC.
+/// The retries of one call. Only `run` is generic, so the rest is compiled once, and not once for each RPC.
 struct Attempts<'a> {
     router: &'a Router,
     retry: RetrySettings,
@@ -165,6 +141,8 @@ struct Attempts<'a> {
     /// The node of the first attempt, if the partition's leader is known.
     leader: Option<Route>,
     backoff: Backoff,
+    /// Whether an attempt that may have been executed can be repeated.
+    is_idempotent: bool,
     earlier_attempt_lost: bool,
     /// The last error that a node returned, as opposed to a transport error.
     node_error: Option<ClientError>,
@@ -180,7 +158,40 @@ impl<'a> Attempts<'a> {
     ) -> Self {
         let leader = partition.and_then(|(topic, partition)| router.partition(&topic, partition));
         let backoff = Backoff::new(retry);
-        Self { router, retry, what, deadline, leader, backoff, earlier_attempt_lost: false, node_error: None }
+        Self {
+            router,
+            retry,
+            what,
+            deadline,
+            leader,
+            backoff,
+            is_idempotent: true,
+            earlier_attempt_lost: false,
+            node_error: None,
+        }
+    }
+
+    async fn run<T, A: Future<Output = Result<T, ClientError>>>(
+        mut self,
+        mut attempt: impl FnMut(Arc<str>, TimedChannel) -> A,
+    ) -> Answered<T> {
+        let outcome = loop {
+            let (route, channel) = match self.next().await {
+                Ok(next) => next,
+                Err(error) => break Err(error),
+            };
+            let timeout = channel.attempt_timeout;
+            let error =
+                match tokio::time::timeout(timeout, attempt(Arc::clone(&route.connection.address), channel)).await {
+                    Ok(Ok(answer)) => break Ok(answer),
+                    Ok(Err(error)) => Some(error),
+                    Err(_) => None,
+                };
+            if let Err(error) = self.pause_after_failure(&route, timeout, error).await {
+                break Err(error);
+            }
+        };
+        Answered { outcome, earlier_attempt_lost: self.earlier_attempt_lost }
     }
 
     /// Chooses the node and the timeout of the next attempt.
@@ -210,7 +221,7 @@ impl<'a> Attempts<'a> {
         if error.is_transport() {
             router.suspect(&route.connection);
         }
-        if !error.retryable() {
+        if !error.retryable() || (!self.is_idempotent && error.executed() == Executed::Maybe) {
             return Err(error);
         }
 

@@ -1,5 +1,7 @@
 //! [`Client`]: the entry point. Everything else is made from it.
 
+mod embedding;
+
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +17,9 @@ use crate::call::call;
 use crate::cluster::Cluster;
 #[cfg(feature = "tls")]
 use crate::connection::TlsSettings;
-use crate::connection::{Authorization, ConnectionSettings, Connector, KeySource, Links, check_address, tcp_connector};
+use crate::connection::{
+    Authorization, ConnectionSettings, Connector, KeyFunction, KeySource, Links, observed_tcp_connector,
+};
 use crate::consumer_name;
 use crate::error::ClientError;
 use crate::messages::{Messages, Waits};
@@ -83,6 +87,9 @@ pub struct ClientBuilder {
     retry: RetrySettings,
     connector: Option<Connector>,
     key: Option<KeySource>,
+    /// Takes precedence over `key`.
+    key_function: Option<KeyFunction>,
+    on_connect: fn(&tokio::net::TcpStream),
     #[cfg(feature = "tls")]
     tls: Option<TlsSettings>,
     clock: Option<WallClock>,
@@ -100,6 +107,8 @@ impl Client {
             retry: RetrySettings::default(),
             connector: None,
             key: None,
+            key_function: None,
+            on_connect: |_| (),
             #[cfg(feature = "tls")]
             tls: None,
             clock: None,
@@ -416,7 +425,6 @@ impl ClientBuilder {
         let is_simulated = self.connector.is_some() && self.clock.is_some();
         let default_name = || (!is_simulated).then(consumer_name::of_this_process);
         let name = self.consumer_name.take().or_else(default_name).unwrap_or_default();
-        consumer_name::check(&name)?;
         let clock = self.clock.take().unwrap_or_else(|| WallClock(Arc::new(system_clock)));
         let links = self.links()?;
         let mut bootstrap: Vec<Arc<str>> = self.servers.iter().map(|server| server.as_str().into()).collect();
@@ -433,34 +441,23 @@ impl ClientBuilder {
     /// As [`ClientBuilder::build`].
     pub fn build_proxy(mut self) -> Result<Proxy, ClientError> {
         self.key = None;
+        self.key_function = None;
         Ok(Proxy::new(self.links()?, self.servers))
     }
 
     fn links(&mut self) -> Result<Links, ClientError> {
-        if self.servers.is_empty() {
-            return Err(ClientError::invalid_setting("no server address was given"));
-        }
-        for server in &self.servers {
-            check_address(server)?;
-        }
-        let has_own_connector = self.connector.is_some();
-        let connector = self.connector.take().unwrap_or_else(tcp_connector);
+        self.check()?;
+        let is_secured = self.is_secured();
+        let connector = self.connector.take().unwrap_or_else(|| observed_tcp_connector(self.on_connect));
         #[cfg(feature = "tls")]
-        let (connector, is_secured) = match &self.tls {
-            Some(tls) => (tls.over(connector)?, true),
-            None => (connector, has_own_connector),
+        let connector = match &self.tls {
+            Some(tls) => tls.over(connector)?,
+            None => connector,
         };
-        #[cfg(not(feature = "tls"))]
-        let is_secured = has_own_connector;
-        let authorization = self.key.take().map(|key| Authorization::new(key, is_secured)).transpose()?;
-        if let Some(authorization) = &authorization
-            && let Some(server) = self.servers.iter().find(|server| !authorization.is_private(server))
-        {
-            let why = format!(
-                "an API key is sent to another machine, such as {server}, only over TLS; set it up with --ca-file, QUORATE_CA_FILE or ClientBuilder::tls"
-            );
-            return Err(ClientError::invalid_setting(why));
-        }
+        let authorization = match self.key_function.take() {
+            Some(function) => Some(Authorization::from_function(function, is_secured)),
+            None => self.key.take().map(|key| Authorization::new(key, is_secured)).transpose()?,
+        };
         Ok(Links::new(self.connection, connector, authorization))
     }
 }

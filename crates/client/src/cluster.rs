@@ -96,19 +96,33 @@ impl Cluster {
     /// Why no node answered within the client's deadline.
     pub async fn get(&self) -> Result<Arc<ClusterView>, ClientError> {
         let router = self.client.router();
-        let response = call(router, "GetCluster", |channel| {
+        let map = self.fetch_map().await?;
+        // The merge puts all topics into the client's view. They must all be watched from now on, or the view would
+        // keep outdated entries.
+        router.watch_topic(None);
+        router.merge(map, &Interest::All)?;
+        Ok(router.view())
+    }
+
+    /// Brings the client's map of one topic up to date, so that the next message already follows a change of the topic.
+    ///
+    /// # Errors
+    /// Why no node answered within the client's deadline.
+    pub async fn refresh_topic(&self, name: &str) -> Result<(), ClientError> {
+        let map = self.fetch_map().await?;
+        self.client.router().watch_topic(Some(name));
+        self.client.router().merge(map, &Interest::Named([name.to_owned()].into()))
+    }
+
+    async fn fetch_map(&self) -> Result<pb::ClusterMap, ClientError> {
+        let response = call(self.client.router(), "GetCluster", |channel| {
             Box::pin(async move {
                 let client = ClusterServiceClient::new(channel);
                 client.max_decoding_message_size(crate::ANSWER_BYTES_MAX).get_cluster(pb::GetClusterRequest {}).await
             })
         });
         let map = response.await.into_result()?.cluster;
-        let map = map.ok_or_else(|| ClientError::new(Cause::Protocol, "an answer without a cluster map"))?;
-        // The merge puts all topics into the client's view. They must all be watched from now on, or the view would
-        // keep outdated entries.
-        router.watch_topic(None);
-        router.merge(map, &Interest::All)?;
-        Ok(router.view())
+        map.ok_or_else(|| ClientError::new(Cause::Protocol, "an answer without a cluster map"))
     }
 
     /// Returns a stream of this client's cluster map. The first item comes as soon as the map has all topics, and

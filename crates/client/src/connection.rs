@@ -6,6 +6,7 @@
 mod cluster_id;
 mod io;
 mod key;
+mod key_function;
 mod links;
 #[cfg(feature = "tls")]
 mod tls;
@@ -15,7 +16,9 @@ pub use io::{BoxIo, Connector, Io, tcp_connector};
 pub use tls::TlsSettings;
 
 pub(crate) use cluster_id::KnownClusterId;
-pub(crate) use key::{Authorization, KeySource, KeyedChannel};
+pub(crate) use io::observed_tcp_connector;
+pub(crate) use key::{Authorization, KeySource, KeyedChannel, is_this_machine};
+pub(crate) use key_function::KeyFunction;
 pub(crate) use links::{Connection, Links, check_address};
 
 use std::time::Duration;

@@ -113,9 +113,11 @@ pub use archive::Archive;
 pub use blobs::{Blob, BlobReader, Blobs, PublishedBlob};
 #[cfg(feature = "bus")]
 pub use bus::{
-    Bus, BusOptions, BusSettings, EventOptions, HandlerError, HandlerOptions, MessageCall, Saga, SagaCall, SagaFailure,
-    SagaIntervention, SagaQuery, SagaState, SagaStatus, SagaStep, Sagas, ScheduleOptions, SubmitOptions, step,
+    Bus, BusOptions, BusSettings, EventOptions, HandlerError, HandlerOptions, MessageCall, RawHandler, Saga, SagaCall,
+    SagaFailure, SagaIntervention, SagaQuery, SagaState, SagaStatus, SagaStep, Sagas, ScheduleOptions, ScheduleTarget,
+    SubmitOptions, step,
 };
+pub use call::EncodedCall;
 pub use client::{Client, ClientBuilder};
 pub use cluster::{Cluster, HealthStatus, NodeEncryption, NodeHealth, NodeMetrics};
 #[cfg(feature = "tls")]
@@ -150,11 +152,11 @@ pub use schedules::{Missed, Schedule, ScheduleSpec, ScheduleStatus, Schedules, T
 pub use schemas::{
     PutSchema, Schema, SchemaCompatibility, SchemaEncoding, SchemaRevision, SchemaType, Schemas, TopicSchema,
 };
-pub use store::{Change, Entry, Store, Watch};
+pub use store::{Change, Entry, ListOptions, Store, Watch, WatchOptions};
 #[cfg(feature = "json")]
 pub use streams::Aggregate;
 pub use streams::{Expected, Projection, Streams, Version};
-pub use subscriber::{CloseOutcome, Delivery, Settled, Subscriber, SubscriberBuilder, SubscriberControl};
+pub use subscriber::{CloseOutcome, Delivery, HandlerSlot, Settled, Subscriber, SubscriberBuilder, SubscriberControl};
 pub use subscriptions::{
     CircuitBreaker, Consumer, ConsumerKind, ConsumerState, DeadLetterPolicy, DeliveryControls, FilterFailure,
     FilterTest, FilterTested, Ownership, PartitionProgress, Push, PushFormat, Redrive, Redriven, Removal,

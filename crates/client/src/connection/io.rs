@@ -37,13 +37,18 @@ fn keep_queue_short(_: &TcpStream) -> io::Result<()> {
 /// Returns the default connector: plain TCP without Nagle's delay, because the client batches messages itself.
 #[must_use]
 pub fn tcp_connector() -> Connector {
-    Arc::new(|address| {
+    observed_tcp_connector(|_| ())
+}
+
+pub(crate) fn observed_tcp_connector(observer: fn(&TcpStream)) -> Connector {
+    Arc::new(move |address| {
         Box::pin(async move {
             // A failed lookup of a host name has no `ErrorKind` of its own. As `NotFound`, it tells the client that
             // there is no node at this address.
             let unknown = |error: io::Error| io::Error::new(io::ErrorKind::NotFound, error.to_string());
             let found: Vec<SocketAddr> = lookup_host(address).await.map_err(unknown)?.collect();
             let stream = TcpStream::connect(&found[..]).await?;
+            observer(&stream);
             stream.set_nodelay(true)?;
             keep_queue_short(&stream)?;
             Ok(Box::new(stream) as BoxIo)

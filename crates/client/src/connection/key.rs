@@ -17,6 +17,7 @@ use tonic::transport::channel::ResponseFuture;
 use tower::Service;
 
 use super::KnownClusterId;
+use super::key_function::{KeyFunction, KeyLoader};
 use crate::error::ClientError;
 
 /// Where an API key is taken from.
@@ -27,7 +28,7 @@ pub(crate) enum KeySource {
 }
 
 /// How often the key file is reread: it may hold a token that expires and is replaced.
-const READ_EVERY: Duration = Duration::from_secs(5);
+pub(super) const READ_EVERY: Duration = Duration::from_secs(5);
 
 /// How long the time of a key's first rejection is remembered. A rejection after this time starts a new wait for a
 /// replacement key.
@@ -36,10 +37,15 @@ const REFUSAL_MEMORY: Duration = Duration::from_secs(60);
 /// The `authorization` header of requests, and over which connections it may be sent.
 #[derive(Clone)]
 pub(crate) struct Authorization {
-    source: KeySource,
-    current: Arc<Mutex<CurrentHeader>>,
+    key: Key,
     /// Whether the key may be sent to any address, not only loopback: true with TLS or a custom connector.
     everywhere: bool,
+}
+
+#[derive(Clone)]
+enum Key {
+    Stored(KeySource, Arc<Mutex<CurrentHeader>>),
+    Function(KeyLoader),
 }
 
 /// The `authorization` header, with the key as it was last read from its source.
@@ -70,7 +76,7 @@ impl KeySource {
         Ok(text.trim().to_owned())
     }
 
-    fn header(&self) -> Result<HeaderValue, ClientError> {
+    pub(super) fn header(&self) -> Result<HeaderValue, ClientError> {
         let key = self.read()?;
         let invalid = || {
             let place = match self {
@@ -94,26 +100,44 @@ impl Authorization {
     /// Reads and validates the key. Errors never contain it.
     pub(crate) fn new(source: KeySource, everywhere: bool) -> Result<Self, ClientError> {
         let current = CurrentHeader { header: source.header()?, read_at: Instant::now(), refused_at: None };
-        Ok(Self { source, current: Arc::new(Mutex::new(current)), everywhere })
+        Ok(Self { key: Key::Stored(source, Arc::new(Mutex::new(current))), everywhere })
+    }
+
+    pub(crate) fn from_function(function: KeyFunction, everywhere: bool) -> Self {
+        Self { key: Key::Function(KeyLoader::new(function)), everywhere }
+    }
+
+    /// Waits until there is a key, and otherwise says why there is none.
+    pub(super) async fn ready(&self, timeout: Duration) -> Result<(), String> {
+        match &self.key {
+            Key::Stored(..) => Ok(()),
+            Key::Function(loader) => loader.first_key(timeout).await,
+        }
     }
 
     /// The current header. Rereads the key file if it was last read a few seconds ago.
-    fn header(&self) -> HeaderValue {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if matches!(self.source, KeySource::File(_)) && current.read_at.elapsed() >= READ_EVERY {
-            current.read_again(&self.source);
+    fn header(&self) -> Option<HeaderValue> {
+        let (source, current) = match &self.key {
+            Key::Stored(source, current) => (source, current),
+            Key::Function(loader) => return loader.header(),
+        };
+        let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
+        if matches!(source, KeySource::File(_)) && current.read_at.elapsed() >= READ_EVERY {
+            current.read_again(source);
         }
-        current.header.clone()
+        Some(current.header.clone())
     }
 
     /// Returns the pause before a refused request is repeated. Zero: the file has a new key. `None`: don't repeat it.
     /// With `may_wait`, a file that still has the refused key gets a few seconds to be replaced.
     fn pause_after_refusal(&self, refused: &HeaderValue, may_wait: bool) -> Option<Duration> {
-        if !matches!(self.source, KeySource::File(_)) {
-            return None;
-        }
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        current.read_again(&self.source);
+        let (source, current) = match &self.key {
+            Key::Stored(KeySource::Text(_), _) => return None,
+            Key::Stored(source, current) => (source, current),
+            Key::Function(loader) => return loader.pause_after_refusal(refused),
+        };
+        let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
+        current.read_again(source);
         if current.header != *refused {
             return Some(Duration::ZERO);
         }
@@ -145,7 +169,7 @@ impl CurrentHeader {
     }
 }
 
-fn is_this_machine(address: &str) -> bool {
+pub(crate) fn is_this_machine(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|host| host.is_loopback())
 }
@@ -175,7 +199,7 @@ impl KeyedChannel {
             channel,
             cluster_id,
             authorization: authorization.cloned(),
-            header: authorization.map(Authorization::header),
+            header: authorization.and_then(Authorization::header),
         }
     }
 

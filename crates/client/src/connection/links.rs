@@ -74,6 +74,7 @@ pub(crate) struct Links {
     changes: watch::Sender<u64>,
     /// Whether any link has ever come up.
     reached: Arc<AtomicBool>,
+    pub(crate) closed: CancellationToken,
 }
 
 struct Link {
@@ -120,6 +121,7 @@ impl Links {
             table,
             changes,
             reached: Arc::default(),
+            closed: CancellationToken::new(),
         }
     }
 
@@ -153,9 +155,17 @@ impl Links {
                 LinkState::Dialling | LinkState::Down(_) => None,
             };
         }
-        let address: Arc<str> = address.into();
-        table.insert(Arc::clone(&address), self.dial(address));
+        if !self.closed.is_cancelled() {
+            let address: Arc<str> = address.into();
+            table.insert(Arc::clone(&address), self.dial(address));
+        }
         None
+    }
+
+    /// Drops all links for good.
+    pub(crate) fn close(&self) {
+        self.closed.cancel();
+        locked(&self.table).clear();
     }
 
     /// A further channel to this address, without the client's key. It connects on its first request, and again after a
@@ -317,6 +327,9 @@ impl LinkTask {
 
     async fn connect(&self) -> Result<Channel, ConnectFailure> {
         let silent = |why: &str| ConnectFailure { why: why.to_owned(), absent: false };
+        if let Some(authorization) = &self.authorization {
+            authorization.ready(self.settings.connect_timeout).await.map_err(|why| silent(&why))?;
+        }
         let endpoint = endpoint(&self.address, self.settings).map_err(|error| silent(error.message()))?;
         let connector = Arc::clone(&self.connector);
         let address = Arc::clone(&self.address);

@@ -1,6 +1,7 @@
 //! [`Router`]: chooses the connection for every request of a client.
 
 mod identity;
+mod zones;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -70,6 +71,7 @@ struct SeedNode {
 /// A client's cluster map, and its connections to the nodes in the map.
 pub(crate) struct Router {
     map: WatchedMap,
+    nodes: zones::KnownNodes,
     links: Links,
     /// The addresses that the caller configured. They are always tried, even if the map doesn't list them.
     bootstrap: Vec<Arc<str>>,
@@ -87,7 +89,7 @@ pub(crate) struct Router {
     pub(crate) spans: Spans,
     /// The end of the startup grace period, during which refused connections aren't an error. `None`: it never ends.
     may_start_until: Option<Instant>,
-    _ends_watchers: DropGuard,
+    ends_watchers: DropGuard,
 }
 
 impl Router {
@@ -103,6 +105,7 @@ impl Router {
         let stale = Arc::new(Notify::new());
         let router = Arc::new(Self {
             map: WatchedMap::new(),
+            nodes: zones::KnownNodes::default(),
             links,
             bootstrap,
             seeds: Mutex::default(),
@@ -114,7 +117,7 @@ impl Router {
             retry,
             spans,
             may_start_until: Instant::now().checked_add(startup_timeout),
-            _ends_watchers: stop.clone().drop_guard(),
+            ends_watchers: stop.clone().drop_guard(),
         });
         for _ in 0..SEED_NODES {
             let links = router.links.changes();
@@ -153,6 +156,11 @@ impl Router {
     /// Returns a handle that wakes whenever the view or a connection changes.
     pub(crate) fn watch_routes(&self) -> RouteChanges {
         RouteChanges { view: self.map.view.subscribe(), links: self.links.changes() }
+    }
+
+    pub(crate) fn close(&self) {
+        self.ends_watchers.token().cancel();
+        self.links.close();
     }
 
     pub(crate) fn retry(&self) -> RetrySettings {
@@ -250,6 +258,7 @@ impl Router {
         tokio::select! {
             biased;
             answer = awaited => Ok(answer),
+            () = self.links.closed.cancelled() => Err(ClientError::closed("client")),
             () = absent => Err(self.nothing_reachable()),
             () = tokio::time::sleep_until(deadline.instant()) => Err(self.nothing_reachable()),
         }
@@ -333,9 +342,14 @@ impl Router {
     /// Merges a node's map of the topics in `interest` into the view. Fails if the node belongs to another cluster.
     pub(crate) fn merge(&self, answer: pb::ClusterMap, interest: &Interest) -> Result<(), ClientError> {
         let id = answer.cluster_id.clone();
+        let version = answer.version;
+        let nodes = answer.nodes.clone();
         // The cluster id is learned before the view changes. The change wakes the requests that wait for a topic, and
         // they must carry the id.
-        let outcome = self.map.merge(answer, interest, || self.links.cluster_id.learn_from_map(&id));
+        let outcome = self.map.merge(answer, interest, || {
+            self.nodes.learn(version, &nodes);
+            self.links.cluster_id.learn_from_map(&id);
+        });
         let view = self.view();
         self.links
             .retain(|address| self.is_bootstrap(address) || view.nodes.values().any(|node| node.address == address));

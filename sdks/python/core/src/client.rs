@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
+use std::time::Duration;
 
 use pyo3::prelude::*;
 use quorate_client::{ClientBuilder, RetrySettings, TlsSettings};
@@ -13,13 +14,17 @@ use tokio_util::sync::CancellationToken;
 use crate::call::Call;
 use crate::error::Failure;
 use crate::runtime::{self, PerProcess};
-use crate::{FOREVER, duration};
+use crate::{duration, sockets};
 
 const CLOSED: &str = "the client is closed";
+/// A client that has never reached a node fails after this time if every address refuses connections.
+const STARTUP_PATIENCE: Duration = Duration::from_secs(2);
 
 #[pyclass(frozen, module = "quorate._core")]
 pub(crate) struct Client {
     pub(crate) link: Link,
+    #[pyo3(get)]
+    timeout: f64,
 }
 
 /// The part of a client that everything it creates shares. The connections close when the last clone is dropped.
@@ -81,6 +86,18 @@ impl Link {
     }
 }
 
+#[derive(FromPyObject)]
+enum Key {
+    Text(String),
+    Function(Py<PyAny>),
+}
+
+fn call_key_function(function: &Py<PyAny>) -> Result<String, String> {
+    let key = |py: Python<'_>| -> PyResult<String> { function.bind(py).call0()?.extract() };
+    Python::try_attach(|py| key(py).map_err(|error| error.to_string()))
+        .unwrap_or_else(|| Err("the interpreter is exiting".to_owned()))
+}
+
 /// The fields of `quorate.Tls`.
 #[derive(FromPyObject)]
 struct Tls {
@@ -111,18 +128,20 @@ impl Client {
     #[new]
     fn new(
         servers: Vec<String>,
-        key: Option<String>,
+        key: Option<Key>,
         key_file: Option<PathBuf>,
         tls: Option<Tls>,
         timeout: f64,
         consumer_name: Option<String>,
-        blocking: bool,
     ) -> PyResult<Self> {
         let retry = RetrySettings { total: duration("timeout", timeout)?, ..RetrySettings::default() };
-        let mut builder = quorate_client::Client::builder().servers(servers).retry(retry).startup_patience(FOREVER);
-        if let Some(key) = key {
-            builder = builder.api_key(key);
-        }
+        let mut builder =
+            quorate_client::Client::builder().servers(servers).retry(retry).startup_patience(STARTUP_PATIENCE);
+        builder = match key {
+            Some(Key::Text(key)) => builder.api_key(key),
+            Some(Key::Function(function)) => builder.api_key_function(move || call_key_function(&function)),
+            None => builder,
+        };
         if let Some(file) = key_file {
             builder = builder.api_key_file(std::path::absolute(file)?);
         }
@@ -132,14 +151,15 @@ impl Client {
         if let Some(name) = consumer_name {
             builder = builder.consumer_name(name);
         }
+        builder.check().map_err(Failure::from)?;
         let state = LinkState {
-            builder,
+            builder: builder.on_connect(sockets::remember),
             client: PerProcess::new(),
             closing: PerProcess::new(),
             is_closed: AtomicBool::new(false),
-            is_blocking: AtomicBool::new(blocking),
+            is_blocking: AtomicBool::new(false),
         };
-        Ok(Self { link: Link(Arc::new(state)) })
+        Ok(Self { link: Link(Arc::new(state)), timeout })
     }
 
     #[getter]
@@ -147,7 +167,6 @@ impl Client {
         self.link.is_blocking()
     }
 
-    /// At the interpreter's exit, an `AsyncClient` has no event loop any more.
     #[setter]
     fn set_blocking(&self, blocking: bool) {
         self.link.0.is_blocking.store(blocking, Ordering::Relaxed);
@@ -158,12 +177,32 @@ impl Client {
         self.link.is_closed()
     }
 
+    fn call(&self, path: String, request: &[u8], idempotent: bool) -> PyResult<Call> {
+        let call = self.link.client()?.call(path, request.to_vec()).idempotent(idempotent);
+        Ok(self.link.call(async move { Ok(Vec::from(call.send().await?)) }))
+    }
+
+    fn refresh_topic(&self, name: String) -> PyResult<Call> {
+        let cluster = self.link.client()?.cluster();
+        Ok(self.link.call(async move { Ok(cluster.refresh_topic(&name).await?) }))
+    }
+
+    fn sleep(&self, seconds: f64) -> PyResult<Call> {
+        let time = duration("seconds", seconds)?;
+        Ok(self.link.call(async move {
+            tokio::time::sleep(time).await;
+            Ok(())
+        }))
+    }
+
     fn close(&self) {
         let state = &self.link.0;
         state.is_closed.store(true, Ordering::SeqCst);
-        state.client.take();
         if let Some(closing) = state.closing.get() {
             closing.cancel();
+        }
+        if let Some(client) = state.client.take() {
+            client.close();
         }
     }
 }

@@ -47,10 +47,32 @@ impl Failure {
                 // The Rust SDK doesn't retry beyond a deadline, but the caller may.
                 let retryable = error.retryable() || *error.cause() == Cause::Deadline;
                 let delay = error.retry_after().unwrap_or_default().as_secs_f64();
-                class()?.call1((error.reason(), error.message(), maybe_executed, retryable, error.metadata(), delay))?
+                class()?.call1((
+                    reason_of(&error),
+                    error.message(),
+                    maybe_executed,
+                    retryable,
+                    error.metadata(),
+                    delay,
+                ))?
             }
         };
         Ok(PyErr::from_value(exception))
+    }
+}
+
+/// An error of a proxy or of an older node has no reason, so the name of its gRPC code stands in.
+fn reason_of(error: &ClientError) -> &str {
+    match error.cause() {
+        Cause::Unrecognised { reason, code } if reason.is_empty() => match code {
+            3 => "INVALID_ARGUMENT",
+            7 => "PERMISSION_DENIED",
+            8 => "RESOURCE_EXHAUSTED",
+            12 => "UNIMPLEMENTED",
+            16 => "UNAUTHENTICATED",
+            _ => error.reason(),
+        },
+        _ => error.reason(),
     }
 }
 
