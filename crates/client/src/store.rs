@@ -2,7 +2,7 @@
 
 mod watch;
 
-pub use watch::{Change, Watch};
+pub use watch::{Change, Watch, WatchOptions};
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -21,6 +21,9 @@ use crate::retry::Deadline;
 use crate::streams::{Expected, Version};
 use crate::topics::{Compaction, CreatedTopic, Topic, TopicSpec, Topics};
 use crate::wire::request_id;
+
+/// The most entries that a node lists in one page.
+const PAGE_SIZE_MAX: u32 = 1_000;
 
 /// A key-value store; from [`Client::store`]. Gets, puts and deletes are linearizable. Cheap to clone.
 ///
@@ -52,6 +55,18 @@ pub struct Entry {
     pub revision: Version,
     /// When the value was set.
     pub update_time: SystemTime,
+}
+
+/// Options for [`Store::list_with`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ListOptions {
+    /// Leaves the values empty, as in [`Store::list_keys`].
+    pub keys_only: bool,
+    /// Lists in the order of [`Store::list_by_revision`].
+    pub by_revision: bool,
+    /// The most entries that one call fetches: 1 to 1,000, which is the default.
+    pub page_size: Option<u32>,
 }
 
 impl Topics {
@@ -170,26 +185,34 @@ impl Store {
     /// Lists the entries whose keys begin with `prefix`, a page at a time and in no particular order. A key that is put
     /// meanwhile isn't listed again. The stream ends after an error.
     pub fn list(&self, prefix: &str) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
-        self.pages(self.list_request(prefix))
+        self.list_with(prefix, ListOptions::default())
     }
 
     /// Like [`list`](Self::list), with empty values.
     pub fn list_keys(&self, prefix: &str) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
-        self.pages(pb::ListValuesRequest { keys_only: true, ..self.list_request(prefix) })
+        self.list_with(prefix, ListOptions { keys_only: true, ..ListOptions::default() })
     }
 
     /// Like [`list`](Self::list), by partition and then by revision, the oldest first. This list reads the store's
     /// whole log, and a key that is put meanwhile may be listed again.
     pub fn list_by_revision(&self, prefix: &str) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
-        self.pages(pb::ListValuesRequest { by_revision: true, ..self.list_request(prefix) })
+        self.list_with(prefix, ListOptions { by_revision: true, ..ListOptions::default() })
     }
 
-    fn list_request(&self, prefix: &str) -> pb::ListValuesRequest {
-        let store = self.name.to_string();
-        pb::ListValuesRequest { store, prefix: prefix.to_owned(), page_size: 1_000, ..Default::default() }
-    }
-
-    fn pages(&self, first: pb::ListValuesRequest) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
+    /// Like [`list`](Self::list), with options.
+    pub fn list_with(
+        &self,
+        prefix: &str,
+        options: ListOptions,
+    ) -> impl Stream<Item = Result<Entry, ClientError>> + Send + use<> {
+        let first = pb::ListValuesRequest {
+            store: self.name.to_string(),
+            prefix: prefix.to_owned(),
+            page_size: options.page_size.unwrap_or(PAGE_SIZE_MAX),
+            page_token: String::new(),
+            keys_only: options.keys_only,
+            by_revision: options.by_revision,
+        };
         let pages = stream::try_unfold((self.client.clone(), Some(first)), async |(client, request)| {
             let Some(request) = request else { return Ok::<_, ClientError>(None) };
             let answered = call(client.router(), "ListValues", |channel| {
@@ -207,12 +230,20 @@ impl Store {
     /// Follows the keys that begin with `prefix`: first the changes that compaction has left, then
     /// [`Change::CaughtUp`], then every new change.
     pub fn watch(&self, prefix: &str) -> Watch {
-        Watch::new(self, prefix, false)
+        Watch::new(self, prefix, WatchOptions::default())
     }
 
     /// Like [`watch`](Self::watch), but begins with [`Change::CaughtUp`].
     pub fn watch_new(&self, prefix: &str) -> Watch {
-        Watch::new(self, prefix, true)
+        Watch::new(self, prefix, WatchOptions { only_new: true, ..WatchOptions::default() })
+    }
+
+    /// Like [`watch`](Self::watch), with options, and returns once the watch has begun: it gets every later change.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub async fn open_watch(&self, prefix: &str, options: WatchOptions) -> Result<Watch, ClientError> {
+        Watch::open(self, prefix, options).await
     }
 
     fn deadline(&self) -> Deadline {

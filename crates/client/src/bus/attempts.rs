@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,15 +10,12 @@ use futures::FutureExt;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::report_saga_step_request::Outcome;
 use quorate_types::saga::TEXT_BYTES_MAX;
-use serde_json::Value;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
-use tracing::warn;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{error, warn};
 
 use super::Parts;
-use super::handler::{Handler, HandlerError};
-use super::saga::SagaCall;
-use super::service::{value, values};
+use super::handler::{HandlerError, StepHandler};
 use crate::outage::{OutageLog, is_outage};
 use crate::wire::{duration, wire_duration};
 use crate::{ClientError, Reason};
@@ -36,7 +34,8 @@ const POLL_WAIT: Duration = Duration::from_secs(1);
 /// The broker's limit on the tokens of one poll. Each token lets a worker take one attempt of a step.
 const TOKENS_MAX: usize = 100;
 
-pub(super) type StepHandler = Handler<(Value, SagaCall), Value, HandlerError>;
+/// How long a handler may outlast its time limit before it is logged as hung.
+const HUNG_AFTER: Duration = Duration::from_secs(1);
 
 /// Polls for attempts of `step` and runs them, until the bus stops. Each running attempt holds one of `permits`, which
 /// limit the handler's concurrency.
@@ -121,24 +120,17 @@ async fn run(
     attempt: &pb::SagaAttempt,
     sent: Instant,
 ) -> Result<Outcome, HandlerError> {
-    let timeout = duration(attempt.timeout.unwrap_or_default());
-    let limit = duration(attempt.lease.unwrap_or_default()).saturating_sub(sent.elapsed()).min(timeout);
-    if limit < timeout / 2 {
+    let claim_time = sent.elapsed();
+    let Some(limit) = time_limit(attempt, claim_time) else {
         let saga = &attempt.saga_id;
-        let claim_time = sent.elapsed();
+        let timeout = duration(attempt.timeout.unwrap_or_default());
         warn!(saga, step, ?claim_time, ?timeout, "a saga's step is returned: taking it was too slow for its timeout");
         return Ok(Outcome::Untouched(true));
-    }
+    };
     if parts.stopping.is_cancelled() {
         return Ok(Outcome::Untouched(true));
     }
-    let handled = async {
-        let saga_id = attempt.saga_id.clone();
-        let key = attempt.key.clone();
-        let results = values(attempt.results.clone())?;
-        let input = value(&attempt.input)?;
-        call_handler(handler, input, SagaCall { saga_id, key, attempt: attempt.attempt, results }, limit).await
-    };
+    let handled = call_handler(handler, attempt, limit);
     #[cfg(feature = "otel")]
     let handled = {
         let trace = [attempt.traceparent.as_str(), attempt.tracestate.as_str()];
@@ -148,7 +140,14 @@ async fn run(
         warn!(saga = attempt.saga_id, step, attempt = attempt.attempt, error = error.text, "an attempt failed");
     })?;
     // The result of a compensation isn't stored.
-    Ok(Outcome::Result(if step.starts_with("undo:") { String::new() } else { result.to_string() }))
+    Ok(Outcome::Result(if step.starts_with("undo:") { String::new() } else { result }))
+}
+
+/// How long an attempt may take, after claiming it took `claim_time`; `None` if that is too short to begin it.
+fn time_limit(attempt: &pb::SagaAttempt, claim_time: Duration) -> Option<Duration> {
+    let timeout = duration(attempt.timeout.unwrap_or_default());
+    let limit = duration(attempt.lease.unwrap_or_default()).saturating_sub(claim_time).min(timeout);
+    (limit >= timeout / 2).then_some(limit)
 }
 
 /// Reports the outcome of an attempt. Keeps trying through an outage, because a step that succeeded counts as failed if
@@ -187,24 +186,39 @@ fn failed(error: &str) -> Outcome {
     Outcome::Error(error[..error.floor_char_boundary(TEXT_BYTES_MAX)].to_owned())
 }
 
-/// Calls a handler, and drops its future after `limit`. A panic is an error.
+/// Calls a handler, which ends itself after `limit`. A panic is an error.
 async fn call_handler(
     handler: &StepHandler,
-    input: Value,
-    call: SagaCall,
+    attempt: &pb::SagaAttempt,
     limit: Duration,
-) -> Result<Value, HandlerError> {
-    let handled = AssertUnwindSafe(async { handler((input, call)).await }).catch_unwind();
-    tokio::select! {
-        // The timer is checked first: a process that was frozen until after its claim expired must not resume the
-        // handler.
-        biased;
-        () = sleep(limit) => Err(format!("not done within {limit:?}").into()),
-        handled = handled => handled.unwrap_or_else(|panic| Err(format!("the handler panicked: {}", text_of(&*panic)).into())),
-    }
+) -> Result<String, HandlerError> {
+    let mut handled = pin!(AssertUnwindSafe(async { handler((attempt.clone(), limit)).await }).catch_unwind());
+    let outcome = match timeout(limit + HUNG_AFTER, &mut handled).await {
+        Ok(outcome) => outcome,
+        Err(_) => {
+            // Reporting a failure now would let the next attempt overlap with this one.
+            error!(key = attempt.key, "a handler hangs beyond the step's timeout, and keeps its slot");
+            handled.await
+        }
+    };
+    outcome.unwrap_or_else(|panic| Err(format!("the handler panicked: {}", text_of(&*panic)).into()))
 }
 
 fn text_of(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("without a text")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_claim_shortens_an_attempt_by_at_most_half_of_its_timeout() {
+        let seconds = Duration::from_secs;
+        let timeout = Some(wire_duration(seconds(10)));
+        let attempt = pb::SagaAttempt { timeout, lease: Some(wire_duration(seconds(11))), ..Default::default() };
+        let limits = [0, 1, 6, 7, 60].map(|claim_time| time_limit(&attempt, seconds(claim_time)));
+        assert_eq!(limits, [Some(seconds(10)), Some(seconds(10)), Some(seconds(5)), None, None]);
+    }
 }

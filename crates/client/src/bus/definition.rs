@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use quorate_types::saga::SagaStep;
+use quorate_types::saga::{SagaStep, check_steps};
+
+use super::sagas::refusal;
+use crate::ClientError;
 
 /// A sequence of steps. If one fails permanently, it and the earlier steps are compensated in reverse order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,6 +16,16 @@ pub struct Saga {
 }
 
 impl Saga {
+    /// Like [`Bus::create_saga`](super::Bus::create_saga), without its warning about steps that nothing undoes.
+    ///
+    /// # Errors
+    /// As [`Bus::create_saga`](super::Bus::create_saga).
+    pub fn new(name: &str, steps: impl IntoIterator<Item = SagaStep>) -> Result<Self, ClientError> {
+        let steps: Vec<SagaStep> = steps.into_iter().collect();
+        check_steps(name, &steps).map_err(|error| refusal(&error))?;
+        Ok(Self { name: name.to_owned(), steps, deadline: None })
+    }
+
     /// Begins no further attempt of an action once this time has passed since the start, and compensates instead.
     /// Default: no deadline.
     #[must_use]

@@ -3,17 +3,19 @@
 use std::time::Duration;
 
 use quorate_proto::v1 as pb;
-use quorate_types::saga::{self as model, SagaStep, check_steps};
+use quorate_types::saga::{self as model, SagaStep};
 use serde::Serialize;
 use tracing::warn;
 
 use super::Bus;
 use super::definition::{Saga, millis};
+use super::resources::BusTopic;
 use super::saga::SagaState;
-use super::sagas::refusal;
-use super::service::wire_step;
+use super::sagas::{Sagas, refusal};
+use super::service::{is_over, wire_step};
 use crate::Reason;
 use crate::error::{Cause, ClientError};
+use crate::outage::wait_out;
 use crate::span::Span;
 use crate::wire::wire_duration;
 
@@ -28,16 +30,15 @@ impl Bus {
     /// # Errors
     /// `INVALID_SETTING` unless it has 1 to 100 steps with different actions and valid timeouts; `INVALID_NAME`.
     pub fn create_saga(&self, name: &str, steps: impl IntoIterator<Item = SagaStep>) -> Result<Saga, ClientError> {
-        let steps: Vec<SagaStep> = steps.into_iter().collect();
-        check_steps(name, &steps).map_err(|error| refusal(&error))?;
-        for step in steps.iter().rev().skip(1).filter(|step| step.compensation.is_none()) {
+        let saga = Saga::new(name, steps)?;
+        for step in saga.steps.iter().rev().skip(1).filter(|step| step.compensation.is_none()) {
             warn!(
                 saga = name,
                 action = step.action,
                 "this step has no compensation: nothing undoes it if a later one fails"
             );
         }
-        Ok(Saga { name: name.to_owned(), steps, deadline: None })
+        Ok(saga)
     }
 
     /// Starts a saga, unless one with this id was started before, and returns at once. The saga continues even if this
@@ -52,6 +53,33 @@ impl Bus {
         input: &(impl Serialize + ?Sized),
     ) -> Result<(), ClientError> {
         self.begin(saga, id, input).await.map(drop)
+    }
+
+    /// Like [`start_saga`](Self::start_saga), with an input whose JSON is already encoded, and the W3C `traceparent`
+    /// and `tracestate` of the caller, which may be empty. Returns `false` if the saga was started before.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` for the id or the input, or why the saga can't be started.
+    pub async fn start_raw_saga(
+        &self,
+        saga: &Saga,
+        id: &str,
+        json: String,
+        [traceparent, tracestate]: [String; 2],
+    ) -> Result<bool, ClientError> {
+        self.ensure_topic(BusTopic::Sagas).await?;
+        let request = &pb::StartSagaRequest {
+            bus: self.0.name.clone(),
+            id: id.to_owned(),
+            name: saga.name.clone(),
+            steps: saga.steps.iter().map(wire_step).collect(),
+            input: json,
+            deadline: saga.deadline.map(|after| wire_duration(Duration::from_millis(millis(after)))),
+            traceparent,
+            tracestate,
+        };
+        let started = self.0.sagas.call("StartSaga", id, |mut it| async move { it.start_saga(request.clone()).await });
+        Ok(started.await?.created)
     }
 
     /// Starts a saga as [`start_saga`](Self::start_saga) does, and waits for its end, however long that takes.
@@ -73,7 +101,7 @@ impl Bus {
                 return Ok(state);
             }
             timeout = (timeout * 2).clamp(LOOK_AFTER, LOOK_AFTER_MAX);
-            match self.saga(id).await? {
+            match wait_out(true, id, || self.saga(id)).await? {
                 Some(state) if state.is_over() => return Ok(state),
                 Some(_) => {}
                 None => {
@@ -84,6 +112,29 @@ impl Bus {
                 }
             }
         }
+    }
+
+    /// Waits for the end of a saga that has started, and returns its final state as the broker sends it.
+    ///
+    /// # Errors
+    /// As [`Sagas::get_raw`].
+    pub async fn wait_for_raw_saga(&self, id: &str) -> Result<pb::Saga, ClientError> {
+        let mut timeout = LOOK_AFTER;
+        loop {
+            let mut ended = self.0.outcomes.expect(&self.0.client, self.0.sagas.topic().to_owned(), id).await?;
+            let saga = wait_out(true, id, || self.0.sagas.get_raw(id)).await?;
+            if is_over(&saga) {
+                return Ok(saga);
+            }
+            ended.within(timeout).await?;
+            timeout = (timeout * 2).min(LOOK_AFTER_MAX);
+        }
+    }
+
+    /// Looks up, retries and skips the sagas of this bus.
+    #[must_use]
+    pub fn sagas(&self) -> &Sagas {
+        &self.0.sagas
     }
 
     /// The last state of a saga; `None`: none was started with this id, or retention has removed it.
@@ -105,19 +156,8 @@ impl Bus {
         let state = state.map_err(|error| refusal(&error))?;
 
         let span = self.0.client.router().spans.send(self.0.sagas.topic());
-        let [traceparent, tracestate] = current_trace(&span);
-        let request = &pb::StartSagaRequest {
-            bus: self.0.name.clone(),
-            id: id.to_owned(),
-            name: state.name.clone(),
-            steps: state.steps.iter().map(wire_step).collect(),
-            input: state.input.to_string(),
-            deadline: deadline.map(|after| wire_duration(Duration::from_millis(millis(after)))),
-            traceparent,
-            tracestate,
-        };
-        let started = self.0.sagas.call("StartSaga", id, |mut it| async move { it.start_saga(request.clone()).await });
-        Ok(span.end(started.await)?.created)
+        let trace = current_trace(&span);
+        span.end(self.start_raw_saga(saga, id, state.input.to_string(), trace).await)
     }
 }
 

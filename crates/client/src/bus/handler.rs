@@ -1,17 +1,18 @@
 //! Handlers of a bus: their kinds, and the conversion from functions over any types to functions over bytes and JSON.
 
 use std::fmt::Display;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
+use quorate_proto::v1 as pb;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use tokio::time::sleep;
 
-use super::HandlerOptions;
 use super::saga::SagaCall;
+use super::service::{value, values};
+use super::{HandlerOptions, RawHandler};
 use crate::requests::{Reply, Request};
 use crate::subscriber::{LeaseWatch, within};
 use crate::{Delivery, MessageId, ReceivedMessage};
@@ -21,6 +22,13 @@ const PLANNED_TIME_ATTRIBUTE: &str = "quorate.planned_time";
 
 /// A type-erased async handler that returns its output or an error text.
 pub(super) type Handler<I, O, E = String> = Arc<dyn Fn(I) -> BoxFuture<'static, Result<O, E>> + Send + Sync>;
+
+/// The handler of an event or a task.
+pub(super) type MessageHandler =
+    Arc<dyn Fn(&ReceivedMessage, MessageCall) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
+
+/// The handler of a saga's step. It takes an attempt and the time that it may last, and returns JSON text.
+pub(super) type StepHandler = Handler<(pb::SagaAttempt, Duration), String, HandlerError>;
 
 /// The message of an event or a task, as its handler sees it.
 #[derive(Debug, Clone)]
@@ -93,7 +101,7 @@ pub(super) struct Registered {
     pub(super) kind: Kind,
     pub(super) name: String,
     pub(super) options: HandlerOptions,
-    pub(super) handler: AnyHandler,
+    pub(super) handler: RawHandler,
     pub(super) is_started: bool,
 }
 
@@ -104,13 +112,6 @@ pub(super) enum Kind {
     Task,
     Action,
     Compensation,
-}
-
-#[derive(Clone)]
-pub(super) enum AnyHandler {
-    Request(Handler<Request, Reply>),
-    Message(Handler<Delivery, ()>),
-    Step(Handler<(Value, SagaCall), Value, HandlerError>),
 }
 
 impl Kind {
@@ -139,31 +140,40 @@ pub(super) fn limited<I: 'static, O: 'static, E: From<String> + 'static>(
     Arc::new(move |input| Box::pin(within(limit, handler(input))))
 }
 
-pub(super) fn of_message<I, F>(handler: impl Fn(I, MessageCall) -> F + Send + Sync + 'static) -> Handler<Delivery, ()>
+pub(super) fn of_message<I, F>(handler: impl Fn(I, MessageCall) -> F + Send + Sync + 'static) -> MessageHandler
 where
     I: DeserializeOwned + Send + 'static,
     F: Future<Output = Result<(), HandlerError>> + Send + 'static,
 {
-    Arc::new(move |delivery: Delivery| {
-        let Delivery { message, attempt, last_error, .. } = &delivery;
-        let call = MessageCall {
-            message_id: message.message_id,
-            attempt: *attempt,
-            key: message.ordering_key().to_owned(),
-            last_error: last_error.clone(),
-            planned_time: planned_time(message),
-            lease: LeaseWatch::of(&delivery),
-        };
+    Arc::new(move |message: &ReceivedMessage, call| {
         let handled = message.json::<I>().map(|input| handler(input, call));
-        Box::pin(async move {
-            let Err(error) = handled.map_err(|error| error.to_string())?.await else { return Ok(()) };
-            if error.is_permanent {
-                // If dead-lettering fails, the message is delivered again, so that error can be ignored.
-                let _ = delivery.dead_letter(&error.text).await;
-            }
-            Err(error.text)
-        })
+        Box::pin(async move { handled?.await })
     })
+}
+
+/// Calls the handler of an event or a task, and dead-letters the message after a permanent error.
+pub(super) fn deliver(
+    handler: &MessageHandler,
+    delivery: Delivery,
+) -> impl Future<Output = Result<(), String>> + use<> {
+    let Delivery { message, attempt, last_error, .. } = &delivery;
+    let call = MessageCall {
+        message_id: message.message_id,
+        attempt: *attempt,
+        key: message.ordering_key().to_owned(),
+        last_error: last_error.clone(),
+        planned_time: planned_time(message),
+        lease: LeaseWatch::of(&delivery),
+    };
+    let handled = handler(message, call);
+    async move {
+        let Err(error) = handled.await else { return Ok(()) };
+        if error.is_permanent {
+            // If dead-lettering fails, the message is delivered again, so that error can be ignored.
+            let _ = delivery.dead_letter(&error.text).await;
+        }
+        Err(error.text)
+    }
 }
 
 /// Reads the time for which a schedule planned the message. Any publisher can set the attribute, so a value that isn't
@@ -173,20 +183,31 @@ fn planned_time(message: &ReceivedMessage) -> Option<SystemTime> {
     SystemTime::try_from(time).ok()
 }
 
-pub(super) fn of_step<I, O, E, F>(
-    handler: impl Fn(I, SagaCall) -> F + Send + Sync + 'static,
-) -> Handler<(Value, SagaCall), Value, HandlerError>
+pub(super) fn of_step<I, O, E, F>(handler: impl Fn(I, SagaCall) -> F + Send + Sync + 'static) -> StepHandler
 where
     I: DeserializeOwned + Send + 'static,
     O: Serialize + Send + 'static,
     E: Into<HandlerError> + Send + 'static,
     F: Future<Output = Result<O, E>> + Send + 'static,
 {
-    Arc::new(move |(input, call): (Value, SagaCall)| {
-        let handled = serde_json::from_value(input).map(|input| handler(input, call));
+    let begin = move |attempt: pb::SagaAttempt| -> Result<F, HandlerError> {
+        let pb::SagaAttempt { saga_id, key, attempt, input, results, .. } = attempt;
+        let input = serde_json::from_value(value(&input)?);
+        let input = input.map_err(|error| format!("the saga's input can't be read: {error}"))?;
+        Ok(handler(input, SagaCall { saga_id, key, attempt, results: values(results)? }))
+    };
+    Arc::new(move |(attempt, limit): (pb::SagaAttempt, Duration)| {
+        let timer = sleep(limit);
+        let handled = begin(attempt);
         Box::pin(async move {
-            let output = handled.map_err(|error| format!("the saga's input can't be read: {error}"))?.await;
-            Ok(serde_json::to_value(output.map_err(E::into)?)?)
+            let handled = handled?;
+            tokio::select! {
+                // The timer is checked first: a process that was frozen until after its claim expired must not resume
+                // the handler.
+                biased;
+                () = timer => Err(HandlerError::from(format!("not done within {limit:?}"))),
+                output = handled => Ok(serde_json::to_string(&output.map_err(E::into)?)?),
+            }
         })
     })
 }

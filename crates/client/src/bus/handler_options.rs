@@ -19,6 +19,7 @@ pub struct HandlerOptions {
     pub(super) attempts: Option<u32>,
     pub(super) retry_policy: Option<RetryPolicy>,
     pub(super) isolation_timeout: Option<Duration>,
+    pub(super) spare_slots: u32,
 }
 
 impl HandlerOptions {
@@ -50,6 +51,11 @@ impl HandlerOptions {
         Self { isolation_timeout: Some(timeout), ..self }
     }
 
+    /// Sets the [spare slots](crate::SubscriberBuilder::spare_slots) of an event or a task.
+    pub fn spare_slots(self, spare_slots: u32) -> Self {
+        Self { spare_slots, ..self }
+    }
+
     pub(super) fn check(&self, kind: Kind) -> Result<(), ClientError> {
         self.concurrency.map_or(Ok(()), |calls| check_count("concurrency", calls, CONCURRENCY_MAX))?;
         self.attempts.map_or(Ok(()), |attempts| check_count("attempts", attempts, ATTEMPTS_MAX))?;
@@ -58,6 +64,7 @@ impl HandlerOptions {
             ("attempts", self.attempts.is_some()),
             ("retry_policy", self.retry_policy.is_some() && !kind.is_step()),
             ("isolation_timeout", self.isolation_timeout.is_some()),
+            ("spare_slots", self.spare_slots > 0),
         ];
         match of_messages.iter().find(|(_, is_set)| *is_set && !matches!(kind, Kind::Event | Kind::Task)) {
             Some((field, _)) => Err(ClientError::invalid_setting(format!(

@@ -6,8 +6,8 @@ use futures::TryFutureExt as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::handler::{AnyHandler, Kind, Registered, of_message, of_request, of_step};
-use super::{Bus, HandlerError, HandlerOptions, MessageCall, SagaCall, check_name, lock};
+use super::handler::{Registered, of_message, of_request, of_step};
+use super::{Bus, HandlerError, HandlerOptions, MessageCall, RawHandler, SagaCall, check_name, lock};
 use crate::error::ClientError;
 
 impl Bus {
@@ -45,7 +45,7 @@ impl Bus {
         E: Display + Send + 'static,
         F: Future<Output = Result<O, E>> + Send + 'static,
     {
-        self.register(Kind::Request, name, options, AnyHandler::Request(of_request(handler)))
+        self.register_raw(name, options, RawHandler::Request(of_request(handler)))
     }
 
     /// Registers a handler for events of this name. A service receives every event from the time that one of its
@@ -82,7 +82,7 @@ impl Bus {
         I: DeserializeOwned + Send + 'static,
         F: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        self.register(Kind::Event, name, options, AnyHandler::Message(of_message(handler)))
+        self.register_raw(name, options, RawHandler::Event(of_message(handler)))
     }
 
     /// Registers a handler for tasks of this name. Each task goes to one of the programs that have a handler. Failures
@@ -118,7 +118,7 @@ impl Bus {
         I: DeserializeOwned + Send + 'static,
         F: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        self.register(Kind::Task, name, options, AnyHandler::Message(of_message(handler)))
+        self.register_raw(name, options, RawHandler::Task(of_message(handler)))
     }
 
     /// Registers a handler for an action of sagas. It gets the input of the saga, and may be called more than once for
@@ -137,7 +137,7 @@ impl Bus {
         E: Display + Send + 'static,
         F: Future<Output = Result<O, E>> + Send + 'static,
     {
-        self.register(Kind::Action, name, HandlerOptions::default(), AnyHandler::Step(of_step(handler)))
+        self.register_raw(name, HandlerOptions::default(), RawHandler::Action(of_step(handler)))
     }
 
     /// Like [`register_action_handler`](Self::register_action_handler), with options. The handler can fail
@@ -156,7 +156,7 @@ impl Bus {
         O: Serialize + Send + 'static,
         F: Future<Output = Result<O, HandlerError>> + Send + 'static,
     {
-        self.register(Kind::Action, name, options, AnyHandler::Step(of_step(handler)))
+        self.register_raw(name, options, RawHandler::Action(of_step(handler)))
     }
 
     /// Registers a handler that undoes an action of sagas. It is called until it succeeds, also if there is nothing to
@@ -194,16 +194,15 @@ impl Bus {
         E: Display + Send + 'static,
         F: Future<Output = Result<O, E>> + Send + 'static,
     {
-        self.register(Kind::Compensation, name, options, AnyHandler::Step(of_step(handler)))
+        self.register_raw(name, options, RawHandler::Compensation(of_step(handler)))
     }
 
-    fn register(
-        &self,
-        kind: Kind,
-        name: &str,
-        options: HandlerOptions,
-        handler: AnyHandler,
-    ) -> Result<(), ClientError> {
+    /// Registers a handler that decodes its input itself.
+    ///
+    /// # Errors
+    /// As [`register_request_handler`](Self::register_request_handler); `INVALID_SETTING` for an option.
+    pub fn register_raw(&self, name: &str, options: HandlerOptions, handler: RawHandler) -> Result<(), ClientError> {
+        let kind = handler.kind();
         check_name(name)?;
         options.check(kind)?;
         let mut handlers = lock(&self.0.handlers);

@@ -7,7 +7,7 @@ use quorate_proto::v1 as pb;
 use quorate_types::saga::{SagaError, check_reason, sagas_topic};
 
 use super::saga::SagaState;
-use super::service::{state, time_ms};
+use super::service::{is_over, state, time_ms};
 use crate::wire::{since_epoch_ms, timestamp};
 use crate::{Client, ClientError, Reason};
 
@@ -51,12 +51,21 @@ impl Sagas {
     /// # Errors
     /// `TOPIC_NOT_FOUND`. `SAGA_NOT_FOUND` if the saga's stream has only invalid states; the error names the field.
     pub async fn get(&self, id: &str) -> Result<Option<SagaState>, ClientError> {
-        let request = &pb::GetSagaRequest { bus: self.bus.clone(), id: id.to_owned(), wait: None };
-        match self.call("GetSaga", id, |mut service| async move { service.get_saga(request.clone()).await }).await {
-            Ok(response) => state(response.saga).map(Some),
+        match self.get_raw(id).await {
+            Ok(saga) => state(Some(saga)).map(Some),
             Err(error) if error.is(Reason::SagaNotFound) && !error.metadata().contains_key("cause") => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Like [`get`](Self::get), and returns the state as the broker sends it.
+    ///
+    /// # Errors
+    /// `TOPIC_NOT_FOUND`, `SAGA_NOT_FOUND`.
+    pub async fn get_raw(&self, id: &str) -> Result<pb::Saga, ClientError> {
+        let request = &pb::GetSagaRequest { bus: self.bus.clone(), id: id.to_owned(), wait: None };
+        let response = self.call("GetSaga", id, |mut service| async move { service.get_saga(request.clone()).await });
+        Ok(response.await?.saga.unwrap_or_default())
     }
 
     /// Calls `each` with the last state of every selected saga, without its input and results, and with the time of
@@ -70,18 +79,40 @@ impl Sagas {
         query: &SagaQuery,
         mut each: impl FnMut(SagaState, u64),
     ) -> Result<Vec<String>, ClientError> {
+        let mut invalid = None;
+        let convert = |saga: pb::Saga| {
+            let changed_ms = time_ms(saga.change_time);
+            match state(Some(saga)) {
+                Ok(state) => each(state, changed_ms),
+                Err(error) => invalid = Some(error),
+            }
+        };
+        let warnings = self.for_each_raw(query, convert).await?;
+        invalid.map_or(Ok(warnings), Err)
+    }
+
+    /// Like [`for_each`](Self::for_each), with the states as the broker sends them.
+    ///
+    /// # Errors
+    /// As [`for_each`](Self::for_each).
+    pub async fn for_each_raw(
+        &self,
+        query: &SagaQuery,
+        mut each: impl FnMut(pb::Saga),
+    ) -> Result<Vec<String>, ClientError> {
         let mut unfinished = BTreeMap::new();
         // A saga may be listed several times, once for each state. So an unfinished saga is held back until the list
         // ends, in case a later state replaces it.
-        let mut note = |state: SagaState, changed_ms| {
-            unfinished.remove(&state.id);
-            if (query.unfinished && state.is_over()) || (query.stuck && !state.is_stuck()) {
+        let mut note = |saga: pb::Saga| {
+            unfinished.remove(&saga.id);
+            let is_over = is_over(&saga);
+            if (query.unfinished && is_over) || (query.stuck && !saga.stuck) {
                 return;
             }
-            if state.is_over() {
-                each(state, changed_ms);
+            if is_over {
+                each(saga);
             } else {
-                unfinished.insert(state.id.clone(), (state, changed_ms));
+                unfinished.insert(saga.id.clone(), saga);
             }
         };
 
@@ -100,10 +131,7 @@ impl Sagas {
             let page = self.call("ListSagas", "", |mut service| async move { service.list_sagas(asked.clone()).await });
             let page = page.await?;
 
-            for saga in page.sagas {
-                let changed_ms = time_ms(saga.change_time);
-                note(state(Some(saga))?, changed_ms);
-            }
+            page.sagas.into_iter().for_each(&mut note);
             warnings.extend(page.warnings);
             request.page_token = page.next_page_token;
             if request.page_token.is_empty() {
@@ -111,7 +139,7 @@ impl Sagas {
             }
         }
 
-        unfinished.into_values().for_each(|(state, changed_ms)| each(state, changed_ms));
+        unfinished.into_values().for_each(each);
         Ok(warnings)
     }
 
@@ -136,9 +164,12 @@ impl Sagas {
         check_reason(reason).map_err(|error| refusal(&error))?;
         let missing = || ClientError::invalid_setting(format!("saga {id:?} doesn't exist"));
         let seen = self.get(id).await?.ok_or_else(missing)?;
+        let position = u32::try_from(seen.position).unwrap_or(u32::MAX);
+        let seen = pb::Saga { next: seen.next(), id: seen.id, position, ..pb::Saga::default() };
         loop {
-            match self.call_intervene(&seen, skips, reason).await {
-                Ok(saga) => return state(saga),
+            let outcome = if skips { self.skip_raw(&seen, reason).await } else { self.retry_raw(&seen, reason).await };
+            match outcome {
+                Ok(saga) => return state(Some(saga)),
                 // An attempt is still running. The broker waited before it gave this answer, so no pause is needed.
                 Err(error) if error.is(Reason::SagaBusy) => {}
                 Err(error) if error.is(Reason::SagaConflict) || error.is(Reason::SagaNotFound) => {
@@ -149,26 +180,37 @@ impl Sagas {
         }
     }
 
-    async fn call_intervene(
-        &self,
-        seen: &SagaState,
-        skips: bool,
-        reason: &str,
-    ) -> Result<Option<pb::Saga>, ClientError> {
-        let bus = self.bus.clone();
-        let id = seen.id.clone();
-        let reason = reason.to_owned();
-        let step = seen.next();
-        let position = seen.position.try_into().ok();
-        if skips {
-            let request = &pb::SkipSagaStepRequest { bus, id, reason, step, position };
-            let skipped =
-                self.call("SkipSagaStep", &seen.id, |mut it| async move { it.skip_saga_step(request.clone()).await });
-            return Ok(skipped.await?.saga);
-        }
-        let request = &pb::RetrySagaRequest { bus, id, reason, step, position };
+    /// Like [`retry`](Self::retry), but only if the saga is still at the step at which the caller has `seen` it.
+    ///
+    /// # Errors
+    /// `SAGA_CONFLICT` if the saga has moved on; `SAGA_BUSY` while an attempt is running.
+    pub async fn retry_raw(&self, seen: &pb::Saga, reason: &str) -> Result<pb::Saga, ClientError> {
+        let request = &pb::RetrySagaRequest {
+            bus: self.bus.clone(),
+            id: seen.id.clone(),
+            reason: reason.to_owned(),
+            step: seen.next.clone(),
+            position: Some(seen.position),
+        };
         let retried = self.call("RetrySaga", &seen.id, |mut it| async move { it.retry_saga(request.clone()).await });
-        Ok(retried.await?.saga)
+        Ok(retried.await?.saga.unwrap_or_default())
+    }
+
+    /// Like [`skip`](Self::skip), with the condition of [`retry_raw`](Self::retry_raw).
+    ///
+    /// # Errors
+    /// As [`retry_raw`](Self::retry_raw).
+    pub async fn skip_raw(&self, seen: &pb::Saga, reason: &str) -> Result<pb::Saga, ClientError> {
+        let request = &pb::SkipSagaStepRequest {
+            bus: self.bus.clone(),
+            id: seen.id.clone(),
+            reason: reason.to_owned(),
+            step: seen.next.clone(),
+            position: Some(seen.position),
+        };
+        let skipped =
+            self.call("SkipSagaStep", &seen.id, |mut it| async move { it.skip_saga_step(request.clone()).await });
+        Ok(skipped.await?.saga.unwrap_or_default())
     }
 }
 

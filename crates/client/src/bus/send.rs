@@ -2,21 +2,29 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_types::{Executed, MessageId, Reason};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::handler::Kind;
+use super::resources::BusTopic;
+use super::settings::check_timeout;
 use super::{Bus, CachedPublisher, EventOptions, SubmitOptions, check_name, lock};
 use crate::error::{Cause, ClientError};
 use crate::message::Message;
-use crate::outage::wait_out;
+use crate::outage::{FOREVER, wait_out};
 use crate::publisher::Publisher;
+use crate::requests::RequestBuilder;
+use crate::retry::Backoff;
 
-/// How long after the delivery timeout the bus still waits for the publisher to report the timeout itself. The
-/// publisher's error is better, because it says whether the message was sent.
-const PUBLISHER_GRACE: Duration = Duration::from_millis(250);
+/// The time to store an event or a task.
+#[derive(Clone, Copy)]
+struct TimeLimit {
+    began: Instant,
+    timeout: Duration,
+}
 
 impl Bus {
     /// Sends a request to a program that has a handler for it, and waits for the answer. It is executed at most once.
@@ -44,8 +52,17 @@ impl Bus {
         self.request(name, Message::json(input)?, true).await
     }
 
+    /// Prepares a request whose JSON is already encoded.
+    ///
+    /// # Errors
+    /// `INVALID_NAME`.
+    pub fn raw_request(&self, name: &str, json: impl Into<Bytes>) -> Result<RequestBuilder, ClientError> {
+        check_name(name)?;
+        Ok(self.0.client.request(format!("{}.{name}", self.0.name), json))
+    }
+
     async fn request<O: DeserializeOwned>(&self, name: &str, input: Message, retries: bool) -> Result<O, ClientError> {
-        let request = self.0.client.request(format!("{}.{name}", self.0.name), input.data);
+        let request = self.raw_request(name, input.data)?;
         let reply = if retries { request.retry_elsewhere() } else { request }.await?;
         let wrong = |error| ClientError::new(Cause::Json, format!("the reply to {name:?} can't be read: {error}"));
         serde_json::from_slice(&reply.data).map_err(wrong)
@@ -69,9 +86,21 @@ impl Bus {
         event: &(impl Serialize + ?Sized),
         options: EventOptions,
     ) -> Result<(), ClientError> {
+        self.publish_raw_event(name, options.apply(Message::json(event)?), None).await
+    }
+
+    /// Publishes a message whose data is JSON as an event. A `timeout` replaces the bus's delivery timeout.
+    ///
+    /// # Errors
+    /// As [`publish_event`](Self::publish_event).
+    pub async fn publish_raw_event(
+        &self,
+        name: &str,
+        event: Message,
+        timeout: Option<Duration>,
+    ) -> Result<(), ClientError> {
         check_name(name)?;
-        let message = options.apply(Message::json(event)?.attribute("event", name));
-        self.publish(&self.0.events, "events", None, message).await.map(drop)
+        self.publish(None, event.attribute("event", name), timeout).await.map(drop)
     }
 
     /// Submits a task to one of the programs that have a handler for it. If there is none, the task waits for the
@@ -93,41 +122,80 @@ impl Bus {
         task: &(impl Serialize + ?Sized),
         options: SubmitOptions,
     ) -> Result<MessageId, ClientError> {
-        check_name(name)?;
-        let message = options.apply(Message::json(task)?.attribute("task", name));
-        self.publish(&self.0.tasks, "tasks", Some(name), message).await
+        self.submit_raw(name, options.apply(Message::json(task)?), None).await
     }
 
-    /// Publishes a message to a topic of the bus. With `task`, first ensures that the task's subscription exists.
+    /// Submits a message whose data is JSON as a task. A `timeout` replaces the bus's delivery timeout.
+    ///
+    /// # Errors
+    /// As [`submit`](Self::submit).
+    pub async fn submit_raw(
+        &self,
+        name: &str,
+        task: Message,
+        timeout: Option<Duration>,
+    ) -> Result<MessageId, ClientError> {
+        check_name(name)?;
+        self.publish(Some(name), task.attribute("task", name), timeout).await
+    }
+
+    /// Publishes the task of this name, or else an event.
     async fn publish(
         &self,
-        cached: &CachedPublisher,
-        topic: &str,
         task: Option<&str>,
         message: Message,
+        timeout: Option<Duration>,
     ) -> Result<MessageId, ClientError> {
-        let deadline = Instant::now() + self.0.options.delivery_timeout;
-        let publisher = async {
-            match self.publisher(cached, topic).await {
-                // Recreate the topic: the task must wait in a subscription until its first handler starts.
-                Err(error) if error.is(Reason::TopicNotFound) && task.is_some() => {
-                    Box::pin(self.restore()).await?;
-                    self.publisher(cached, topic).await
+        let timeout = timeout.unwrap_or(self.0.options.delivery_timeout).min(FOREVER);
+        check_timeout("timeout", timeout)?;
+        let limit = TimeLimit { began: Instant::now(), timeout };
+
+        // A task waits in a new topic for its first handler. An event doesn't, because no service has a subscription
+        // there yet.
+        let may_restore = task.is_some() || self.0.is_on_demand;
+        let mut backoff = Backoff::new(self.0.client.router().retry());
+        loop {
+            let error = match self.publish_once(task, message.clone(), limit).await {
+                Err(error) if may_restore && error.is(Reason::TopicNotFound) && error.executed() == Executed::No => {
+                    error
                 }
-                publisher => publisher,
-            }
+                outcome => return outcome,
+            };
+            let restored = async {
+                Box::pin(self.restore()).await?;
+                // The cluster map may still have the deleted topic.
+                sleep(backoff.after(&error)).await;
+                Ok(())
+            };
+            self.until(limit, restored).await?;
+        }
+    }
+
+    async fn publish_once(
+        &self,
+        task: Option<&str>,
+        message: Message,
+        limit: TimeLimit,
+    ) -> Result<MessageId, ClientError> {
+        let (cached, topic) = match task {
+            Some(_) => (&self.0.tasks, BusTopic::Tasks),
+            None => (&self.0.events, BusTopic::Events),
         };
-        let publisher = self.until(deadline, Executed::No, publisher).await?;
+        let publisher = self.until(limit, self.publisher(cached, topic)).await?;
 
         let publishing = async {
             if let Some(task) = task {
                 // The subscription is checked for every task, because a task that is published while its subscription
                 // is missing is never delivered.
                 let check = wait_out(true, task, || self.create_subscription(Kind::Task, task));
-                self.until(deadline, Executed::No, self.0.task_checks.run(task, check)).await?;
+                self.until(limit, self.0.task_checks.run(task, check)).await?;
             }
-            let published = async { publisher.publish(message).await.map_err(|error| error.error().clone()) };
-            Ok::<_, ClientError>(self.until(deadline + PUBLISHER_GRACE, Executed::Maybe, published).await?.message_id)
+            let published =
+                publisher.publish_within(message, limit.timeout.saturating_sub(limit.began.elapsed())).await;
+            published.map(|published| published.message_id).map_err(|error| {
+                let executed = if error.is_unknown() { Executed::Maybe } else { Executed::No };
+                error.error().clone().with_executed(executed)
+            })
         };
         let published = publishing.await;
 
@@ -143,27 +211,27 @@ impl Bus {
         published
     }
 
-    async fn publisher(&self, cached: &CachedPublisher, topic: &str) -> Result<Publisher, ClientError> {
+    async fn publisher(&self, cached: &CachedPublisher, topic: BusTopic) -> Result<Publisher, ClientError> {
         let mut cached = cached.lock().await;
         if let Some(publisher) = &*cached {
             return Ok(publisher.clone());
         }
-        let builder = self.0.client.publisher(format!("{}.{topic}", self.0.name));
-        let publisher = Box::pin(builder.delivery_timeout(self.0.options.delivery_timeout).build()).await?;
+        self.ensure_topic(topic).await?;
+        let builder = self.0.client.publisher(topic.name_in(&self.0.name));
+        let publisher = Box::pin(builder.build()).await?;
         *cached = Some(publisher.clone());
         Ok(publisher)
     }
 
+    /// Limits the time of a call that precedes the publish.
     async fn until<T>(
         &self,
-        deadline: Instant,
-        executed: Executed,
+        limit: TimeLimit,
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
-        timeout_at(deadline, call).await.unwrap_or_else(|_| {
-            let late =
-                ClientError::new(Cause::Deadline, format!("not stored within {:?}", self.0.options.delivery_timeout));
-            Err(self.0.client.router().mismatch().unwrap_or(late).with_executed(executed))
+        timeout_at(limit.began + limit.timeout, call).await.unwrap_or_else(|_| {
+            let late = ClientError::new(Cause::Deadline, format!("not stored within {:?}", limit.timeout));
+            Err(self.0.client.router().mismatch().unwrap_or(late).with_executed(Executed::No))
         })
     }
 }

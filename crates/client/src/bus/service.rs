@@ -65,6 +65,10 @@ pub(super) fn wire_step(step: &SagaStep) -> pb::SagaStep {
     }
 }
 
+pub(super) fn is_over(saga: &pb::Saga) -> bool {
+    matches!(saga.status(), pb::SagaStatus::Completed | pb::SagaStatus::Compensated)
+}
+
 /// Parses an input or a result. Empty text is `null`.
 pub(super) fn value(text: &str) -> Result<Value, ClientError> {
     let invalid = |error| ClientError::new(Cause::Protocol, format!("a saga's input or result isn't JSON: {error}"));

@@ -45,12 +45,16 @@ impl BusSettings {
 pub struct BusOptions {
     pub(super) delivery_timeout: Duration,
     pub(super) ordered_tasks: BTreeSet<String>,
-    pub(super) waits_at_start: bool,
+    pub(super) start_patience: Duration,
 }
 
 impl Default for BusOptions {
     fn default() -> Self {
-        Self { delivery_timeout: Duration::from_secs(60), ordered_tasks: BTreeSet::new(), waits_at_start: false }
+        Self {
+            delivery_timeout: Duration::from_secs(60),
+            ordered_tasks: BTreeSet::new(),
+            start_patience: Duration::ZERO,
+        }
     }
 }
 
@@ -70,7 +74,12 @@ impl BusOptions {
     /// Makes opening and starting the bus wait however long the cluster is unavailable. Once started, handlers wait out
     /// outages even without this option.
     pub fn wait_out_outages(self) -> Self {
-        Self { waits_at_start: true, ..self }
+        self.start_patience(FOREVER)
+    }
+
+    /// Like [`wait_out_outages`](Self::wait_out_outages), but a call that has failed is repeated only for this time.
+    pub fn start_patience(self, time: Duration) -> Self {
+        Self { start_patience: time, ..self }
     }
 }
 

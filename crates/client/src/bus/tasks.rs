@@ -1,11 +1,13 @@
 //! The state and the cancellation of a bus's tasks, and the schedules that submit them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_types::MessageId;
 use serde::Serialize;
 
 use super::handler::Kind;
+use super::resources::BusTopic;
 use super::{Bus, check_name};
 use crate::{Cancellation, ClientError, Message, MessageStatus, Missed, Schedule, ScheduleSpec, Timing};
 
@@ -37,6 +39,18 @@ impl ScheduleOptions {
     }
 }
 
+/// The fields of a [`ScheduleSpec`] that make it submit a task; from [`Bus::prepare_schedule`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScheduleTarget {
+    /// The schedule's full name.
+    pub name: String,
+    /// The topic of the bus's tasks.
+    pub topic: String,
+    /// The attributes that name the task.
+    pub attributes: BTreeMap<String, String>,
+}
+
 impl Bus {
     /// Has the broker submit a task at each occurrence of a schedule. This [puts](crate::Schedules::put) the schedule
     /// `BUS.schedule.SCHEDULE`, so every instance of a service can call it at its start. The handler gets the time
@@ -51,14 +65,27 @@ impl Bus {
         task: &(impl Serialize + ?Sized),
         options: impl Into<ScheduleOptions>,
     ) -> Result<Schedule, ClientError> {
+        let data = Message::json(task)?.data;
+        let target = self.prepare_schedule(schedule, name).await?;
+        let ScheduleOptions(spec) = options.into();
+        let spec = ScheduleSpec { name: target.name, topic: target.topic, attributes: target.attributes, data, ..spec };
+        self.0.client.schedules().put(&spec).await
+    }
+
+    /// Creates the subscription of the task `name`, and returns the fields that make a schedule submit this task. For
+    /// callers that put the schedule themselves.
+    ///
+    /// # Errors
+    /// `INVALID_NAME`, or why the subscription can't be created.
+    pub async fn prepare_schedule(&self, schedule: &str, name: &str) -> Result<ScheduleTarget, ClientError> {
         check_name(schedule)?;
         check_name(name)?;
-        let bus = &self.0.name;
-        let ScheduleOptions(spec) = options.into();
-        let spec = ScheduleSpec { name: format!("{bus}.schedule.{schedule}"), topic: format!("{bus}.tasks"), ..spec };
-        let spec = spec.data(Message::json(task)?.data).attribute("task", name);
         self.create_subscription(Kind::Task, name).await?;
-        self.0.client.schedules().put(&spec).await
+        Ok(ScheduleTarget {
+            name: format!("{}.schedule.{schedule}", self.0.name),
+            topic: BusTopic::Tasks.name_in(&self.0.name),
+            attributes: BTreeMap::from([("task".to_owned(), name.to_owned())]),
+        })
     }
 
     /// The state of a task, by the id that [`submit`](Self::submit) has returned.

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::attempts::{StepHandler, take_attempts};
-use super::handler::{Handler, Kind, limited};
+use super::attempts::take_attempts;
+use super::handler::{Handler, Kind, MessageHandler, StepHandler, deliver, limited};
 use super::{Bus, Parts};
-use crate::{ClientError, Delivery, Reason, Replier, Reply, Request};
+use crate::{ClientError, Executed, Reason, Reply, Request};
 
 /// Messages prefetched per concurrent handler call. More would withhold work from idle processes.
 const PREFETCH: u32 = 4;
@@ -18,38 +19,54 @@ const PREFETCH: u32 = 4;
 /// Pause before a handler is restarted after its subscription or replier has failed.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Starts answering requests with a handler. Returns the replier, so that the caller can wait until it is ready.
-pub(super) fn answer(parts: &Arc<Parts>, name: &str, handler: &Handler<Request, Reply>) -> Replier {
-    let replier = parts.client.replier(format!("{}.{name}", parts.name)).wait_out_outages();
+/// How long a start waits for a node to accept a request handler, beyond the client's deadline for reaching one.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Starts answering requests with a handler, and returns once they reach it. After an error, nothing has started.
+pub(super) async fn answer(
+    parts: &Arc<Parts>,
+    name: &str,
+    handler: &Handler<Request, Reply>,
+) -> Result<(), ClientError> {
+    let replier = parts.client.replier(format!("{}.{name}", parts.name)).wait_out_later_outages();
     let replier = replier.concurrency(parts.concurrency_of(Kind::Request, name));
     let handler = limited(Arc::clone(handler), parts.options_of(Kind::Request, name).timeout);
-    let parts_of_task = Arc::clone(parts);
-    let answering = replier.clone();
+    let running = replier.clone();
+    let run = move || {
+        let replier = running.clone();
+        let handler = Arc::clone(&handler);
+        async move { replier.run(|request| handler(request)).await }.boxed()
+    };
+
+    let mut serving = run();
+    tokio::select! {
+        ended = &mut serving => return ended,
+        () = replier.ready() => {}
+        () = sleep(parts.client.router().retry().total + ACCEPT_TIMEOUT) => {
+            return Err(ClientError::deadline("no node takes the handler's offer", Executed::Maybe));
+        }
+    }
+
+    let stopping = parts.stopping.clone();
     parts.work.spawn(async move {
-        let parts = parts_of_task;
-        let closing = parts.stopping.clone();
-        let closer = replier.clone();
         let close = async {
-            closing.cancelled().await;
-            closer.close();
-            std::future::pending().await
+            stopping.cancelled().await;
+            replier.close();
         };
-        let serve = async {
-            while let Err(error) = replier.clone().run(|request| handler(request)).await {
+        let serve = async move {
+            while let Err(error) = serving.await {
                 warn!(%error, "requests can't be taken");
                 sleep(PAUSE).await;
+                serving = run();
             }
         };
-        tokio::select! {
-            () = close => {}
-            () = serve => {}
-        }
+        tokio::join!(close, serve);
     });
-    answering
+    Ok(())
 }
 
 /// Starts calling a handler for events or tasks.
-pub(super) fn handle(bus: &Bus, kind: Kind, name: String, handler: Handler<Delivery, ()>) {
+pub(super) fn handle(bus: &Bus, kind: Kind, name: String, handler: MessageHandler) {
     let bus_of_task = bus.clone();
     bus.0.work.spawn(async move {
         let bus = bus_of_task;
@@ -86,17 +103,13 @@ async fn recover(bus: &Bus, name: &str, error: &ClientError) {
 }
 
 /// Calls `handler` for each delivery of its subscription until the bus stops.
-async fn take_until_stopped(
-    bus: &Bus,
-    kind: Kind,
-    name: &str,
-    handler: &Handler<Delivery, ()>,
-) -> Result<(), ClientError> {
+async fn take_until_stopped(bus: &Bus, kind: Kind, name: &str, handler: &MessageHandler) -> Result<(), ClientError> {
     let parts = &bus.0;
     let subscription = bus.ensure(kind, name).await?;
     let options = parts.options_of(kind, name);
     let concurrency = parts.concurrency_of(kind, name);
-    let mut builder = parts.client.subscriber(subscription).outstanding_messages(PREFETCH * concurrency);
+    let builder = parts.client.subscriber(subscription).outstanding_messages(PREFETCH * concurrency);
+    let mut builder = builder.spare_slots(options.spare_slots);
     if let Some(timeout) = options.timeout {
         builder = builder.handler_timeout(timeout);
     }
@@ -107,10 +120,10 @@ async fn take_until_stopped(
     // a running handler.
     let built = parts.stopping.run_until_cancelled(builder.wait_out_outages().build());
     let Some(mut subscriber) = built.await.transpose()? else { return Ok(()) };
-    let taken = subscriber.run(concurrency as usize, |delivery| handler(delivery));
+    let taken = subscriber.run(concurrency as usize, |delivery| deliver(handler, delivery));
     if let Some(ended) = parts.stopping.run_until_cancelled(taken).await {
         return ended;
     }
-    subscriber.close(parts.settings.stop_patience).await;
+    subscriber.shut_down(parts.settings.stop_patience).await;
     Ok(())
 }

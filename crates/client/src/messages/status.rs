@@ -13,6 +13,7 @@ use super::{MessageQuery, Messages, PAGE_SIZE_MAX, present};
 use crate::call::{call, call_lasting};
 use crate::error::{Cause, ClientError};
 use crate::message::ReceivedMessage;
+use crate::outage::{FOREVER, OutageLog, is_outage};
 use crate::retry::Deadline;
 use crate::wire::wire_duration;
 
@@ -78,7 +79,7 @@ impl Messages {
     }
 
     /// Like [`Messages::status`], once the message [has ended](MessageStatus::has_ended) or `timeout` has passed.
-    /// Many concurrent waits of a client share one stream.
+    /// Many concurrent waits of a client share one stream. A wait that has reached a node waits out outages.
     ///
     /// # Errors
     /// As [`Messages::status`].
@@ -89,19 +90,26 @@ impl Messages {
         timeout: Duration,
     ) -> Result<MessageStatus, ClientError> {
         let message_id: String = message_id.into();
-        let until = Deadline::after(timeout);
+        let until = Deadline::after(timeout.min(FOREVER));
+        let router = self.client.router();
+        router.any_by(Deadline::after(router.retry().total)).await?;
+
+        let mut log = OutageLog::default();
         loop {
             let own_call = self.client.waits.own_calls.try_acquire().ok();
-            let status = match own_call {
-                Some(_) => self.ask(subscription, &message_id, until).await?,
-                None => self.watch_or_poll(subscription, &message_id, until).await?,
+            let outcome = match own_call {
+                Some(_) => self.ask(subscription, &message_id, until).await,
+                None => self.watch_or_poll(subscription, &message_id, until).await,
             };
-            if status.has_ended() || until.remaining().is_zero() {
-                return Ok(status);
+            let is_over = until.remaining().is_zero();
+            match outcome {
+                Ok(status) if status.has_ended() || is_over => return Ok(status),
+                Ok(_) if own_call.is_some() => continue,
+                Ok(_) => {}
+                Err(error) if is_outage(&error) && !is_over => log.warn(&message_id, &error),
+                Err(error) => return Err(error),
             }
-            if own_call.is_none() {
-                sleep(POLL_PAUSE.min(until.remaining())).await;
-            }
+            sleep(POLL_PAUSE.min(until.remaining())).await;
         }
     }
 
@@ -210,13 +218,7 @@ impl Messages {
         query: &MessageQuery,
         limit: usize,
     ) -> Result<Vec<(ReceivedMessage, MessageStatus)>, ClientError> {
-        let mut request = query.to_newest_first(limit);
-        if !states.is_empty() {
-            // The node reads a page of messages first, and selects by state afterwards. Pages of only `limit` messages
-            // could take many calls to find enough.
-            request.page_size = PAGE_SIZE_MAX;
-        }
-        self.collect_by_state(subscription, states, request, limit).await
+        self.collect_by_state(subscription, states, query.to_newest_first(limit), limit).await
     }
 
     async fn collect_by_state(
@@ -228,6 +230,11 @@ impl Messages {
     ) -> Result<Vec<(ReceivedMessage, MessageStatus)>, ClientError> {
         request.subscription = subscription.to_owned();
         request.states = states.iter().map(|state| i32::from(*state)).collect();
+        // The node reads a page of messages first, and selects by state afterwards. Pages of only `limit` messages could
+        // take many calls to find enough.
+        let wanted = if states.is_empty() { u32::try_from(limit).unwrap_or(u32::MAX) } else { PAGE_SIZE_MAX };
+        request.page_size = wanted.clamp(1, PAGE_SIZE_MAX);
+
         let mut found = Vec::new();
         loop {
             let page = self.send_list(request.clone()).await?;

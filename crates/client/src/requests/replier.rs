@@ -18,7 +18,7 @@ use tracing::debug;
 
 use super::Reply;
 use crate::error::ClientError;
-use crate::outage::{OUTAGE_AFTER, OutageLog, wait_out};
+use crate::outage::{FOREVER, OUTAGE_AFTER, OutageLog, is_outage, wait_out_for};
 use crate::retry::{Backoff, Deadline};
 use crate::routing::{Route, Router};
 
@@ -34,7 +34,8 @@ pub struct Replier {
     name: String,
     consumer_name: Arc<str>,
     concurrency: u32,
-    waits_out_outages: bool,
+    patience: Option<Duration>,
+    waits_once_ready: bool,
     closing: CancellationToken,
     is_ready: watch::Sender<bool>,
 }
@@ -54,7 +55,16 @@ impl Replier {
     pub(crate) fn new(router: Arc<Router>, name: String, consumer_name: Arc<str>) -> Self {
         let closing = CancellationToken::new();
         let is_ready = watch::Sender::new(false);
-        Self { router, name, consumer_name, concurrency: 16, waits_out_outages: false, closing, is_ready }
+        Self {
+            router,
+            name,
+            consumer_name,
+            concurrency: 16,
+            patience: None,
+            waits_once_ready: false,
+            closing,
+            is_ready,
+        }
     }
 
     /// Maximum number of requests that are answered at the same time. Default 16.
@@ -63,9 +73,20 @@ impl Replier {
         self
     }
 
+    /// How long [`run`](Self::run) waits while no node can be reached, before it fails. Default: the client's deadline.
+    pub fn patience(mut self, timeout: Duration) -> Self {
+        self.patience = Some(timeout);
+        self
+    }
+
     /// Makes [`run`](Self::run) wait however long no node can be reached, and log warnings.
-    pub fn wait_out_outages(mut self) -> Self {
-        self.waits_out_outages = true;
+    pub fn wait_out_outages(self) -> Self {
+        self.patience(FOREVER)
+    }
+
+    /// Like [`wait_out_outages`](Self::wait_out_outages), but only once the replier has been [ready](Self::ready).
+    pub fn wait_out_later_outages(mut self) -> Self {
+        self.waits_once_ready = true;
         self
     }
 
@@ -106,16 +127,15 @@ impl Replier {
     {
         let mut backoff = Backoff::new(self.router.retry());
         let mut log = OutageLog::default();
-        let timeout = if self.waits_out_outages { OUTAGE_AFTER } else { self.router.retry().total };
         while !self.closing.is_cancelled() {
-            let route = wait_out(self.waits_out_outages, &self.name, || self.router.any_by(Deadline::after(timeout)));
-            let Some(route) = self.closing.run_until_cancelled(route).await.transpose()? else { break };
+            let Some(route) = self.closing.run_until_cancelled(self.route()).await.transpose()? else { break };
             let Err(error) = self.serve(&route, &mut handler, &mut backoff).await else { continue };
             let error = self.router.classify_refusal(&route.connection, error);
             if error.is_transport() {
                 self.router.suspect(&route.connection);
             }
-            if !error.retryable() {
+            let is_waited_out = self.current_patience().is_some() && is_outage(&error);
+            if !error.retryable() && !is_waited_out {
                 return Err(error);
             }
             debug!(name = self.name, %error, "connection of a replier ended");
@@ -126,6 +146,19 @@ impl Replier {
             self.closing.run_until_cancelled(pause).await;
         }
         Ok(())
+    }
+
+    fn current_patience(&self) -> Option<Duration> {
+        if self.waits_once_ready && *self.is_ready.borrow() { Some(FOREVER) } else { self.patience }
+    }
+
+    async fn route(&self) -> Result<Route, ClientError> {
+        match self.current_patience() {
+            Some(patience) => {
+                wait_out_for(patience, &self.name, || self.router.any_by(Deadline::after(OUTAGE_AFTER))).await
+            }
+            None => self.router.any_by(Deadline::after(self.router.retry().total)).await,
+        }
     }
 
     /// Answers requests at one node, until its stream ends.

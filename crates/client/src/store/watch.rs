@@ -3,19 +3,28 @@
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::key_value_service_client::KeyValueServiceClient;
 use quorate_types::Reason;
-use tonic::Streaming;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Status, Streaming};
 
 use super::{Entry, Store};
 use crate::ANSWER_BYTES_MAX;
 use crate::client::Client;
 use crate::error::{Cause, ClientError};
+use crate::outage::{FOREVER, OUTAGE_AFTER, OutageLog, is_outage};
 use crate::retry::{Backoff, Deadline};
 use crate::routing::Route;
+
+/// How long a call may wait for a slow application in all. An unread call uses up the flow-control window that it
+/// shares with the client's other calls, and after 30 s the node closes the whole connection.
+const UNREAD_MAX: Duration = Duration::from_secs(10);
 
 /// An item of a [`Watch`]. The changes of one key are in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,6 +41,16 @@ pub enum Change {
     Reset,
 }
 
+/// Options for [`Store::open_watch`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WatchOptions {
+    /// Skips the stored changes, as [`Store::watch_new`] does.
+    pub only_new: bool,
+    /// How long the watch tries to reconnect before it fails. Default: the client's deadline.
+    pub patience: Option<Duration>,
+}
+
 /// The changes of a store; from [`Store::watch`]. It reconnects by itself, and ends only after an error: one that
 /// isn't retryable, or any that lasts for the client's deadline. Dropping it ends the call.
 #[must_use = "streams do nothing unless polled"]
@@ -42,34 +61,66 @@ struct WatchState {
     /// The request without positions.
     request: pb::WatchValuesRequest,
     positions: BTreeMap<u32, pb::WatchPosition>,
-    call: Option<(Route, Streaming<pb::WatchValuesResponse>)>,
+    call: Option<WatchCall>,
     is_caught_up: bool,
+    patience: Duration,
     /// The backoff is reset only when changes arrive or the watch catches up. A call that opens and then fails doesn't
     /// reset it.
     backoff: Backoff,
 }
 
+struct WatchCall {
+    route: Route,
+    responses: mpsc::Receiver<Received>,
+    _relay: AbortOnDropHandle<()>,
+}
+
+type Received = Result<Option<pb::WatchValuesResponse>, Status>;
+
 impl Watch {
-    pub(super) fn new(store: &Store, prefix: &str, only_new: bool) -> Self {
-        let client = store.client.clone();
-        let store = store.name.to_string();
-        let prefix = prefix.to_owned();
-        let request = pb::WatchValuesRequest { store, prefix, only_new, positions: Vec::new() };
-        let backoff = Backoff::new(client.router().retry());
-        let state =
-            WatchState { client, request, positions: BTreeMap::new(), call: None, is_caught_up: false, backoff };
+    pub(super) fn new(store: &Store, prefix: &str, options: WatchOptions) -> Self {
+        Self::following(WatchState::new(store, prefix, options), Vec::new())
+    }
+
+    pub(super) async fn open(store: &Store, prefix: &str, options: WatchOptions) -> Result<Self, ClientError> {
+        let mut state = WatchState::new(store, prefix, options);
+        let first = state.next_changes().await?;
+        Ok(Self::following(state, first))
+    }
+
+    fn following(state: WatchState, first: Vec<Change>) -> Self {
         let responses = stream::try_unfold(state, async |mut state| {
             let changes = state.next_changes().await?;
             Ok::<_, ClientError>(Some((stream::iter(changes).map(Ok), state)))
         });
-        Self(responses.try_flatten().boxed())
+        Self(stream::iter(first).map(Ok).chain(responses.try_flatten()).boxed())
     }
 }
 
 impl WatchState {
+    fn new(store: &Store, prefix: &str, options: WatchOptions) -> Self {
+        let retry = store.client.router().retry();
+        let request = pb::WatchValuesRequest {
+            store: store.name.to_string(),
+            prefix: prefix.to_owned(),
+            only_new: options.only_new,
+            positions: Vec::new(),
+        };
+        Self {
+            client: store.client.clone(),
+            request,
+            positions: BTreeMap::new(),
+            call: None,
+            is_caught_up: false,
+            patience: options.patience.unwrap_or(retry.total).min(FOREVER),
+            backoff: Backoff::new(retry),
+        }
+    }
+
     async fn next_changes(&mut self) -> Result<Vec<Change>, ClientError> {
         // An idle store sends nothing, so the deadline begins with the first failure.
         let mut deadline = None;
+        let mut log = OutageLog::default();
         loop {
             let error = match self.receive().await {
                 Ok(response) => return self.changes_of(response),
@@ -83,11 +134,13 @@ impl WatchState {
                 self.is_caught_up = false;
                 return Ok(vec![Change::Reset]);
             }
-            let total = self.client.router().retry().total;
             let pause = self.backoff.after(&error);
-            let deadline = deadline.get_or_insert_with(|| Deadline::after(total));
-            if !(error.retryable() || is_behind) || pause >= deadline.remaining() {
+            let remaining = deadline.get_or_insert_with(|| Deadline::after(self.patience)).remaining();
+            if !(is_outage(&error) || is_behind) || pause >= remaining {
                 return Err(error);
+            }
+            if self.patience.saturating_sub(remaining) >= OUTAGE_AFTER {
+                log.warn(&self.request.store, &error);
             }
             self.client.router().refresh();
             tokio::time::sleep(pause).await;
@@ -95,33 +148,18 @@ impl WatchState {
     }
 
     async fn receive(&mut self) -> Result<pb::WatchValuesResponse, ClientError> {
-        let router = self.client.router();
-        let failure = |route: &Route, error: ClientError| {
-            let error = router.classify_refusal(&route.connection, error);
-            if error.is_transport() {
-                router.suspect(&route.connection);
-            }
-            error
-        };
-        let lost = |what| ClientError::new(Cause::ConnectionLost, what);
-        let (route, responses) = if let Some(call) = &mut self.call {
-            call
-        } else {
-            let route = router.any_by(Deadline::after(router.retry().total)).await?;
-            let positions = self.positions.values().copied().collect();
-            let request = route.request(pb::WatchValuesRequest { positions, ..self.request.clone() });
-            let mut client = KeyValueServiceClient::new(route.connection.channel.clone())
-                .max_decoding_message_size(ANSWER_BYTES_MAX);
-            let responses = match tokio::time::timeout(router.retry().attempt, client.watch_values(request)).await {
-                Ok(Ok(responses)) => responses.into_inner(),
-                Ok(Err(status)) => return Err(failure(&route, ClientError::from_status(&status))),
-                Err(_) => return Err(failure(&route, lost("the node didn't answer WatchValues in time"))),
+        loop {
+            let call = match &mut self.call {
+                Some(call) => call,
+                None => self.call.insert(open_call(&self.client, &self.request, &self.positions).await?),
             };
-            self.call.insert((route, responses))
-        };
-        match responses.message().await {
-            Ok(response) => response.ok_or_else(|| lost("the node ended the watch")),
-            Err(status) => Err(failure(route, ClientError::from_status(&status))),
+            match call.responses.recv().await {
+                Some(Ok(Some(response))) => return Ok(response),
+                Some(Ok(None)) => return Err(ClientError::new(Cause::ConnectionLost, "the node ended the watch")),
+                Some(Err(status)) => return Err(failure(&self.client, &call.route, ClientError::from_status(&status))),
+                // The relay has ended an unread call.
+                None => self.call = None,
+            }
         }
     }
 
@@ -138,6 +176,53 @@ impl WatchState {
         self.is_caught_up |= caught_up;
         Ok(changes)
     }
+}
+
+async fn open_call(
+    client: &Client,
+    request: &pb::WatchValuesRequest,
+    positions: &BTreeMap<u32, pb::WatchPosition>,
+) -> Result<WatchCall, ClientError> {
+    let router = client.router();
+    let route = router.any_by(Deadline::after(OUTAGE_AFTER)).await?;
+    let positions = positions.values().copied().collect();
+    let request = route.request(pb::WatchValuesRequest { positions, ..request.clone() });
+    let mut service =
+        KeyValueServiceClient::new(route.connection.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let stream = match timeout(router.retry().attempt, service.watch_values(request)).await {
+        Ok(Ok(stream)) => stream.into_inner(),
+        Ok(Err(status)) => return Err(failure(client, &route, ClientError::from_status(&status))),
+        Err(_) => {
+            let late = ClientError::new(Cause::ConnectionLost, "the node didn't answer WatchValues in time");
+            return Err(failure(client, &route, late));
+        }
+    };
+    let (sender, responses) = mpsc::channel(1);
+    Ok(WatchCall { route, responses, _relay: AbortOnDropHandle::new(tokio::spawn(relay(stream, sender))) })
+}
+
+/// Passes a call's responses on, until the call ends or has waited [`UNREAD_MAX`] for the application. A response that
+/// is dropped then comes again in the next call, because the positions haven't passed it.
+async fn relay(mut stream: Streaming<pb::WatchValuesResponse>, sender: mpsc::Sender<Received>) {
+    let mut allowance = UNREAD_MAX;
+    loop {
+        let received = stream.message().await;
+        let is_last = !matches!(received, Ok(Some(_)));
+        let began = Instant::now();
+        let is_passed = matches!(timeout(allowance, sender.send(received)).await, Ok(Ok(())));
+        if is_last || !is_passed {
+            return;
+        }
+        allowance = allowance.saturating_sub(began.elapsed());
+    }
+}
+
+fn failure(client: &Client, route: &Route, error: ClientError) -> ClientError {
+    let error = client.router().classify_refusal(&route.connection, error);
+    if error.is_transport() {
+        client.router().suspect(&route.connection);
+    }
+    error
 }
 
 impl Stream for Watch {

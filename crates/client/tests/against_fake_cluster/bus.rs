@@ -21,17 +21,30 @@ async fn a_bus_recovers_after_its_topics_are_deleted() {
     for topic in ["shop.events", "shop.tasks"] {
         client.topics().delete(topic).await.unwrap();
     }
-    assert!(bus.publish_event("placed", &3).await.unwrap_err().is(Reason::TopicNotFound));
-    assert!(bus.submit_task("print", &4).await.unwrap_err().is(Reason::TopicNotFound));
 
-    // Submitting the next task creates the bus's topics again. Publishing an event doesn't: the event would get lost,
-    // because no service has a subscription yet.
-    assert!(bus.publish_event("placed", &5).await.unwrap_err().is(Reason::TopicNotFound));
-    bus.submit_task("print", &6).await.unwrap();
-    bus.publish_event("placed", &7).await.unwrap();
-    assert_eq!(cluster.contents(0), ["1", "2", "6", "7"]);
+    // Submitting a task creates the bus's topics again. Publishing an event doesn't: the event would get lost, because
+    // no service has a subscription yet.
+    for event in [3, 4] {
+        assert!(bus.publish_event("placed", &event).await.unwrap_err().is(Reason::TopicNotFound));
+    }
+    bus.submit_task("print", &5).await.unwrap();
+    bus.publish_event("placed", &6).await.unwrap();
+    assert_eq!(cluster.contents(0), ["1", "2", "5", "6"]);
     // The task's subscription was recreated too.
     client.subscriptions().get("shop.task.print").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bus_on_demand_creates_only_the_topics_that_it_uses_also_after_their_deletion() {
+    let cluster = FakeCluster::start(1, 1);
+    let client = cluster.client(&[1]);
+    let bus = Bus::on_demand(client.clone(), "shop", "orders", BusSettings::default(), BusOptions::default()).unwrap();
+    for event in ["1", "2"] {
+        bus.publish_raw_event("placed", Message::new(event), None).await.unwrap();
+        client.topics().delete("shop.events").await.unwrap();
+    }
+    assert_eq!(cluster.contents(0), ["1", "2"]);
+    assert!(client.topics().get("shop.tasks").await.unwrap_err().is(Reason::TopicNotFound));
 }
 
 #[tokio::test(start_paused = true)]
