@@ -25,4 +25,4 @@ def no_task_fails_unnoticed(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     yield
     gc.collect(1)
     logged = [record.getMessage() for record in caplog.get_records("call") + caplog.records if record.name == "asyncio"]
-    assert [text for text in logged if "PollerCompletionQueue" not in text] == []
+    assert logged == []

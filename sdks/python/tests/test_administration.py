@@ -2,13 +2,11 @@ import asyncio
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from unittest.mock import AsyncMock
 
 import pytest
-from waiting import TIMEOUT, fails, on_event_loop
+from waiting import fails, on_event_loop
 
-from quorate import AsyncClient, Client, DeadLetter, Exponential, Retention, v1
-from quorate._waiting import Backoff
+from quorate import AsyncClient, Client, DeadLetter, Exponential, Retention
 from quorate.testing import DevCluster
 
 
@@ -78,34 +76,17 @@ def test_a_malformed_address_is_refused(servers: str | list[str]) -> None:
         Client(servers)
 
 
-@on_event_loop
-async def test_a_publisher_refuses_a_node_of_another_cluster(client: Client) -> None:
-    client.topics.create("books")
-    async with AsyncClient() as aio:
-        await aio.publish("books", "x")
-        # Topic ids start again in a new cluster, so a batch could reach the wrong topic.
-        aio._cluster._connections.cluster_id.value = 1
-        with fails("CLUSTER_MISMATCH"):
-            await aio._cluster.refresh()
-        with fails("CLUSTER_MISMATCH"):
-            await aio.publish("books", "x")
+def test_the_next_message_follows_a_change_of_its_topic(client: Client) -> None:
+    for _ in range(3):
+        client.topics.create("books")
+        assert client.publish("books", "first").offset == 0
+        client.topics.update("books", partitions=2)
+        assert client.publish("books", "second", partition=1).partition == 1
+        client.topics.delete("books")
 
 
 @on_event_loop
-async def test_the_reconnect_timeout_starts_when_a_stream_fails(client: Client) -> None:
+async def test_concurrent_messages_all_learn_that_their_topic_is_missing(client: Client) -> None:
     async with AsyncClient() as aio:
-        backoff = Backoff(TIMEOUT)
-        async with aio._cluster.stream(v1.WatchClusterRequest(), v1.WatchClusterResponse, backoff):
-            backoff.deadline = 0
-        assert backoff.remaining()
-
-
-@on_event_loop
-async def test_concurrent_messages_share_one_failed_topic_lookup(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with AsyncClient() as aio:
-        monkeypatch.setattr(aio._cluster, "topic", lookup := AsyncMock(wraps=aio._cluster.topic))
         errors = await asyncio.gather(*(aio.publish("missing", n) for n in range(20)), return_exceptions=True)
     assert {str(error).partition(":")[0] for error in errors} == {"TOPIC_NOT_FOUND"}
-    assert lookup.call_count == 1

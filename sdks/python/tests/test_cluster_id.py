@@ -1,105 +1,72 @@
-"""A client sends its cluster's id, and avoids the nodes of another cluster. The nodes are mocks."""
+"""A client keeps the id of its cluster, and avoids the nodes of another."""
 
-import asyncio
-from collections.abc import AsyncIterator
-from typing import Any, Self
+import select
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
 
-import grpc
 import pytest
-from waiting import fails, on_event_loop
+from waiting import fails, texts, until
 
-from quorate import AsyncClient, v1
-from quorate._waiting import Backoff
-from quorate.v1 import _status_pb2
-
-HEADER = "quorate-cluster-id"
-OWN, OTHER = 0xF000_0000_0000_0010, 7
+from quorate import Client, QuorateError
+from quorate.testing import DevCluster
 
 
-class Node(grpc.GenericRpcHandler):
-    """Gives empty responses. It tells its id either in the `header` or in the `map`."""
+class Address:
+    """An address that leads to one node or another, as when a cluster is replaced."""
 
-    def __init__(self, tells: str = "header") -> None:
-        self.cluster_id, self._tells = OWN, tells
-        # The id that each executed call has carried.
-        self.executed: list[str | None] = []
-        self.refused = 0
+    def __init__(self, listener: socket.socket) -> None:
+        self.name = f"127.0.0.1:{listener.getsockname()[1]}"
+        self.target = ""
+        threading.Thread(target=self._accept, args=[listener], daemon=True).start()
 
-    async def __aenter__(self) -> Self:
-        self._server = grpc.aio.server(handlers=[self])
-        self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
-        await self._server.start()
-        return self
+    def _accept(self, listener: socket.socket) -> None:
+        with suppress(OSError):
+            while True:
+                threading.Thread(target=self._relay, args=[listener.accept()[0], self.target], daemon=True).start()
 
-    async def __aexit__(self, *_: object) -> None:
-        await self._server.stop(None)
-
-    def service(self, details: grpc.HandlerCallDetails) -> Any:
-        return grpc.unary_stream_rpc_method_handler(self._watch if "Watch" in details.method else self._answer)
-
-    async def _watch(self, request: bytes, context: Any) -> AsyncIterator[bytes]:
-        if self._tells == "map":
-            cluster = v1.ClusterMap(cluster_id=f"{self.cluster_id:016x}")
-            yield v1.WatchClusterResponse(cluster=cluster).SerializeToString()
-        await asyncio.Event().wait()
-
-    async def _answer(self, request: bytes, context: Any) -> AsyncIterator[bytes]:
-        sent = dict(context.invocation_metadata()).get(HEADER)
-        if self._tells == "header":
-            await context.send_initial_metadata([(HEADER, str(self.cluster_id))])
-        if sent not in (None, str(self.cluster_id)):
-            self.refused += 1
-            status, info = _status_pb2.Status(), _status_pb2.ErrorInfo(reason="CLUSTER_MISMATCH", domain="quorate")
-            status.details.add(type_url="type.googleapis.com/google.rpc.ErrorInfo", value=info.SerializeToString())
-            details = (("grpc-status-details-bin", status.SerializeToString()),)
-            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "another cluster", details)
-        self.executed.append(sent)
-        yield b""
+    def _relay(self, client: socket.socket, target: str) -> None:
+        host, _, port = target.rpartition(":")
+        with client, suppress(OSError, ValueError), socket.create_connection((host, int(port))) as node:
+            while self.target == target:
+                for source in select.select([client, node], [], [], 0.05)[0]:
+                    if self.target != target or not (data := source.recv(65_536)):
+                        return
+                    (node if source is client else client).sendall(data)
 
 
-async def open_stream(client: AsyncClient) -> None:
-    async with client._cluster.stream(v1.ReadRequest(), v1.ReadResponse, Backoff(30)) as call:
-        await call.read()
+@pytest.fixture
+def address() -> Iterator[Address]:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield Address(listener)
 
 
-@pytest.mark.parametrize("tells", ["header", "map"])
-@pytest.mark.parametrize("first", ["call", "stream"])
-@on_event_loop
-async def test_everything_after_the_first_call_carries_the_id(
-    tells: str, first: str, monkeypatch: pytest.MonkeyPatch
+def test_a_client_refuses_another_cluster_and_returns_to_its_own(
+    client: Client, quorate_cluster: DevCluster, address: Address
 ) -> None:
-    monkeypatch.setattr("quorate._connections._DISCOVERY_SECONDS", 30 if tells == "map" else 0)
-    async with Node(tells) as node, AsyncClient(node.address) as client:
-        await (client.topics.get("books") if first == "call" else open_stream(client))
-        await client.topics.get("books")
-        await open_stream(client)
-        assert node.executed[1:] == [str(OWN)] * 2
+    def reason() -> str:
+        try:
+            moved.topics.get("books")
+        except QuorateError as error:
+            return error.reason
+        return ""
 
+    client.topics.create("books")
+    with DevCluster(advertise=[address.name]) as own, Client(address.name, timeout=3) as moved:
+        address.target = own.listen_addresses[0]
+        until(lambda: reason() == "TOPIC_NOT_FOUND")
+        moved.topics.create("books")
+        moved.publish("books", "Emma")
 
-@on_event_loop
-async def test_a_call_moves_to_a_node_of_its_cluster_or_fails() -> None:
-    async with Node() as first, Node() as second, AsyncClient([first.address, second.address]) as client:
-        await client.topics.get("books")
-        first.executed.clear()
-        first.cluster_id = OTHER
-        while not first.refused:
-            await client.request("price", timeout=30)
-        assert first.executed == []
-        second.cluster_id = OTHER
+        address.target = quorate_cluster.servers[0]
+        until(lambda: reason() == "CLUSTER_MISMATCH")
         with fails("CLUSTER_MISMATCH"):
-            await client.topics.delete("books")
+            moved.topics.delete("books")
+        # Topic ids start again in each cluster, so a batch could reach the wrong topic.
+        with pytest.raises(QuorateError):
+            moved.publish("books", "Lost")
+        assert texts(client, "books") == []
 
-
-@on_event_loop
-async def test_a_stream_without_a_timeout_waits_for_its_cluster() -> None:
-    async with Node() as node, AsyncClient(node.address) as client:
-        await client.topics.get("books")
-        node.cluster_id = OTHER
-        replier = client.replier("price", reconnect_timeout=float("inf"), shutdown_timeout=0)
-        running = asyncio.create_task(replier.run(lambda _: ""))
-        while len(node.executed) < 2:
-            assert not running.done()
-            node.cluster_id = OWN if node.refused >= 2 else OTHER
-            await asyncio.sleep(0.01)
-        replier.stop()
-        await running
+        address.target = own.listen_addresses[0]
+        until(lambda: not reason())

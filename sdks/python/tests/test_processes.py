@@ -4,18 +4,17 @@ import http.client
 import json
 import re
 import socket
-import threading
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from programs import output_of, python
 from waiting import TIMEOUT, attempts, publish, status, texts, until
 
-from quorate import Client, _process
+from quorate import Client
 
 PAGE = (Path(__file__).parents[3] / "docs/clients/python.md").read_text()
-WSGI, ASGI, POOL = re.findall(r"test_processes.py runs it -->\n```python\n(.*?)```", PAGE, re.DOTALL)
+WSGI, ASGI = re.findall(r"test_processes.py runs it -->\n```python\n(.*?)```", PAGE, re.DOTALL)
 
 
 def test_a_worker_thread_outlives_the_main_thread(client: Client, jobs: None) -> None:
@@ -72,9 +71,32 @@ def test_the_end_of_the_program_finishes_handlers_and_flushes(client: Client, jo
     assert (len(texts(client, "results")), status(client, "workers", "backlog_messages")) == (100, 0)
 
 
-def test_messages_that_end_with_their_event_loop_are_logged(jobs: None, capfd: pytest.CaptureFixture[str]) -> None:
+def test_messages_that_outlast_their_event_loop_are_sent(client: Client, jobs: None) -> None:
     output_of("import asyncio, quorate; asyncio.run(quorate.AsyncClient().publisher('jobs').send(1))")
-    assert "1 messages for jobs may be lost" in capfd.readouterr().err
+    assert texts(client, "jobs") == ["1"]
+
+
+def test_a_failure_at_the_end_of_the_program_is_logged(client: Client, capfd: pytest.CaptureFixture[str]) -> None:
+    client.topics.create("jobs")
+    client.schemas.put("number", "json", {"type": "integer"})
+    client.schemas.set_for_topic("jobs", "number")
+    output_of("import quorate; publisher = quorate.Client().publisher('jobs'); publisher.send({})")
+    client.schemas.delete("number", force=True)
+    assert "has failed to store messages: SCHEMA_VIOLATION" in capfd.readouterr().err
+
+
+def test_the_interpreter_exits_while_threads_wait_in_calls(jobs: None, capfd: pytest.CaptureFixture[str]) -> None:
+    output_of("""
+        import threading, quorate
+        client = quorate.Client()
+        def publish():
+            while True:
+                client.publish("jobs", 1)
+        for work in (publish, lambda: list(client.reader("jobs")), lambda: client.subscriber("workers").run(id)):
+            threading.Thread(target=work, daemon=True).start()
+        next(client.reader("jobs"))
+    """)
+    assert "panicked" not in capfd.readouterr().err
 
 
 def test_an_exit_in_a_coroutine_of_the_blocking_bus_is_a_failed_attempt(client: Client) -> None:
@@ -107,31 +129,53 @@ def test_the_children_of_a_handler_obey_sigterm(client: Client, jobs: None) -> N
     assert output_of(program) == "-15 [1] DONE\n"
 
 
-def test_descendants_use_clients_of_their_own_and_leave_the_parents_alone(client: Client, jobs: None) -> None:
+def test_descendants_use_an_inherited_client_and_leave_the_parent_alone(client: Client, jobs: None) -> None:
     publish(client, 1)
     program = """
         import asyncio, os, sys, quorate
         async def in_grandchild():
-            async with quorate.AsyncClient() as own:
-                await own.publish("jobs", "grandchild")
-        unused = quorate.Client()
+            await aio.publish("jobs", "grandchild")
+        aio = quorate.AsyncClient()
+        asyncio.run(aio.topics.list())
         with quorate.Client() as client, client.subscriber("workers") as deliveries:
             job = next(deliveries)
+            client.publish("jobs", "parent")
             if not os.fork():
-                for call in (client.topics.list, deliveries.__next__, job.ack, lambda: unused.topics.get("none")):
-                    try:
-                        call()
-                    except RuntimeError as error:
-                        print(str(error).partition("; ")[2])
-                    except quorate.QuorateError as error:
-                        print(error.reason)
+                client.publish("jobs", "child")
                 if not os.fork():
                     asyncio.run(in_grandchild())
                     sys.exit()
                 sys.exit(os.wait()[1] != 0)
-            print(os.wait()[1], next(deliveries).text, job.ack().name)
+            print(os.wait()[1], *(next(deliveries).text for _ in range(3)), job.ack().name)
     """
-    assert output_of(program) == "create a new client after the fork\n" * 3 + "TOPIC_NOT_FOUND\n0 grandchild DONE\n"
+    assert output_of(program) == "0 parent child grandchild DONE\n"
+
+
+def test_children_of_a_busy_parent_store_their_own_messages_once(client: Client, jobs: None) -> None:
+    client.topics.create("noise")
+    output_of("""
+        import os, sys, threading, quorate
+        client, done = quorate.Client(), threading.Event()
+        publisher = client.publisher("jobs")
+        def make_noise():
+            while not done.is_set():
+                client.publish("noise", 1)
+        threads = [threading.Thread(target=make_noise) for _ in range(3)]
+        for thread in threads:
+            thread.start()
+        for number in range(20):
+            publisher.send(f"parent {number}")
+            if not os.fork():
+                publisher.send(f"child {number}")
+                with client.transaction() as transaction:
+                    transaction.publish("jobs", f"transaction {number}")
+                sys.exit()
+        statuses = [os.wait()[1] for _ in range(20)]
+        done.set()
+        sys.exit(any(statuses))
+    """)
+    expected = [f"{sender} {number}" for sender in ("parent", "child", "transaction") for number in range(20)]
+    assert sorted(texts(client, "jobs")) == sorted(expected)
 
 
 def test_a_child_does_not_keep_the_parents_connections_or_restart_its_threads(client: Client) -> None:
@@ -166,164 +210,51 @@ def test_a_child_collects_what_is_left_of_a_closed_client(client: Client) -> Non
     assert output_of(program) == "True\n0\n"
 
 
-SHARED_GRPC = """
-import asyncio, gc, os, threading, quorate
-from quorate import _process
-def refuse_a_copy():
-    raise _process._SharedLibraryError("shared")
-_process._is_self_contained, _process._load_copy = lambda: False, refuse_a_copy
-gc.disable()
-def print_poller():
-    print(any("_poll_wrapper" in it.name for it in threading.enumerate()))
-def blocking():
-    with quorate.Client() as client:
-        client.publish("jobs", "job")
-        with client.subscriber("workers") as deliveries:
-            next(deliveries).ack()
-    print_poller()
-async def aio():
-    async with quorate.AsyncClient() as client:
-        await client.publish("jobs", "job")
-    print_poller()
-def fail():
-    with quorate.Client() as client:
-        try:
-            client.topics.get("none")
-        except quorate.QuorateError as error:
-            return error
-def fork():
-    if not os.fork():
-        try:
-            with quorate.Client() as client:
-                print(client.topics.get("jobs").name)
-        except RuntimeError as error:
-            print(str(error).partition("; ")[2])
-        os._exit(0)
-    os.wait()
+@pytest.mark.parametrize("fork_support", ["0", "1"])
+def test_a_program_that_forks_also_uses_googles_grpc(client: Client, jobs: None, fork_support: str) -> None:
+    program = f"""
+        import os
+        os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "{fork_support}"
+        import grpc, quorate
+        channel = grpc.insecure_channel(os.environ["QUORATE_SERVER"], [("grpc.enable_http_proxy", 0)])
+        get_cluster, client = channel.unary_unary("/quorate.v1.ClusterService/GetCluster"), quorate.Client()
+        get_cluster(b""), client.publish("jobs", "before")
+        if not os.fork():
+            client.publish("jobs", "child")
+            os._exit(0)
+        print(os.wait()[1])
+        get_cluster(b""), client.publish("jobs", "after")
+    """
+    assert output_of(program) == "0\n"
+    assert texts(client, "jobs") == ["before", "child", "after"]
+
+
+CELERY = """
+import celery, quorate
+client = quorate.Client()
+client.topics.get("jobs")
+folders = dict.fromkeys(["data_folder_in", "data_folder_out", "control_folder"], ".")
+app = celery.Celery(broker="filesystem://", broker_transport_options=folders)
+
+@app.task(name="square")
+def square(number):
+    client.publish("jobs", number * number)
+
+for number in range(4):
+    square.delay(number)
+app.worker_main(["worker", "--pool", "prefork", "--concurrency", "2", "--max-tasks-per-child", "1"])
 """
 
 
-@pytest.mark.parametrize(
-    ("steps", "output"),
-    [
-        ("blocking(); fork()", "False\njobs\n"),
-        ("asyncio.run(aio()); fork()", "False\njobs\n"),
-        ("fail(); fork()", "jobs\n"),
-        ("kept = fail(); fork()", "use the start method 'spawn'\n"),
-    ],
-)
-def test_closing_the_last_client_stops_a_shared_grpc(client: Client, jobs: None, steps: str, output: str) -> None:
-    assert output_of(SHARED_GRPC + steps) == output
-
-
-# Registered before the SDK's hook, so it runs after that one.
-THREADS_AT_FORK = """
-import contextlib, os, pathlib
-def print_threads():
-    for thread in pathlib.Path("/proc/self/task").iterdir():
-        with contextlib.suppress(OSError):
-            if "grpc" in (name := (thread / "comm").read_text()) or "event_engine" in name:
-                print(name)
-os.register_at_fork(before=print_threads)
-"""
-
-
-def test_a_fork_waits_until_a_shared_grpc_has_stopped(client: Client, jobs: None) -> None:
-    code = f"{THREADS_AT_FORK}{SHARED_GRPC}print('ready'); input(); fail(); fork()"
-    # The processes compete for the processors, which delays gRPC's shutdown in some of them.
-    with ExitStack() as stack:
-        programs = [stack.enter_context(python("-c", code)) for _ in range(12)]
-        assert [it.stdout and it.stdout.readline() for it in programs] == ["ready\n"] * 12
-        for program in programs:
-            print(file=program.stdin, flush=True)
-        assert [it.communicate(timeout=TIMEOUT)[0] for it in programs] == ["jobs\n"] * 12
-
-
-class CompletionQueue:
-    """Stands in for gRPC's queue, whose poller thread may outlast its shutdown."""
-
-    __slots__ = ("ended", "wakeup")
-
-    def __init__(self, wakeup: socket.socket) -> None:
-        self.wakeup = wakeup
-        self.ended = threading.Event()
-
-    def _poll_wrapper(self) -> None:
-        self.ended.wait(TIMEOUT)
-
-
-def test_closing_waits_only_for_a_poller_that_grpc_has_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_process, "_RELEASE_SECONDS", TIMEOUT)
-    with socket.socket() as wakeup:
-        queue = CompletionQueue(wakeup)
-        poller = threading.Thread(target=queue._poll_wrapper, daemon=True)
-        poller.start()
-        _process.collect_channels()
-        assert poller.is_alive()
-
-    threading.Timer(0.2, queue.ended.set).start()
-    _process.collect_channels()
-    assert not poller.is_alive()
-
-
-def test_a_thread_that_starts_while_the_threads_are_listed_keeps_a_fork_waiting(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_celerys_prefork_pool_publishes(
+    client: Client, jobs: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "comm").write_text("grpc_shutdown")
-    listings = iter([[tmp_path / "ended"], [tmp_path]])
-    with monkeypatch.context() as patch:
-        patch.setattr(Path, "iterdir", lambda _: iter(next(listings)))
-        assert _process._native_threads_run()
-
-
-@pytest.mark.parametrize("threads_stay", [False, True])
-def test_a_fork_warns_if_the_threads_of_grpc_outlast_its_wait(
-    threads_stay: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(_process, "_SHUTDOWN_SECONDS", 0.01)
-    monkeypatch.setattr(_process, "_may_be_stopping", True)
-    monkeypatch.setattr(_process, "_has_fork_handlers", lambda: True)
-    monkeypatch.setattr(_process, "_native_threads_run", lambda: threads_stay)
-    _process._await_shutdown()
-    # A further fork neither waits nor warns again.
-    _process._await_shutdown()
-    assert caplog.text.count("gRPC's threads still run after 0.01 s") == int(threads_stay)
-
-
-OWN_GRPC = """
-import asyncio, gc, os, time, quorate
-channels, method = [], "/quorate.v1.ClusterService/GetCluster"
-target = os.environ["QUORATE_SERVER"], [("grpc.enable_http_proxy", 0)]
-def blocking():
-    import grpc
-    channels.append(grpc.insecure_channel(*target))
-    channels[-1].unary_unary(method)(b"")
-async def aio():
-    import grpc
-    channels.append(grpc.aio.insecure_channel(*target))
-    await channels[-1].unary_unary(method)(b"")
-def sdk(forks=False):
-    with quorate.Client() as client:
-        client.topics.list()
-        if forks:
-            os.wait() if os.fork() else os._exit(0)
-def await_shutdown():
-    while len(os.listdir("/proc/self/task")) > 2:
-        gc.collect(), time.sleep(0.1)
-"""
-
-
-@pytest.mark.parametrize(
-    ("parent", "child"),
-    [
-        ("sdk(forks=True); await_shutdown()", "blocking(); asyncio.run(aio())"),
-        ("os.environ['GRPC_ENABLE_FORK_SUPPORT'] = '0'; asyncio.run(aio())", "sdk()"),
-        ("import grpc; client = quorate.Client(); client.topics.list()", "sdk(); asyncio.run(aio())"),
-    ],
-    ids=["in the child", "in the parent", "beside an open client"],
-)
-def test_a_program_that_forks_also_uses_grpc_itself(client: Client, parent: str, child: str) -> None:
-    assert output_of(f"{OWN_GRPC}{parent}\nif not os.fork(): {child}; os._exit(0)\nprint(os.wait()[1])") == "0\n"
+    monkeypatch.chdir(tmp_path)
+    with python("-c", CELERY) as worker:
+        until(lambda: worker.poll() is not None or len(texts(client, "jobs")) == 4)
+        worker.terminate()
+        assert worker.wait(TIMEOUT) == 0
+    assert sorted(texts(client, "jobs")) == ["0", "1", "4", "9"]
 
 
 def test_ctrl_c_skips_the_flush_also_with_multiprocessing(jobs: None) -> None:
@@ -340,6 +271,18 @@ def test_ctrl_c_skips_the_flush_also_with_multiprocessing(jobs: None) -> None:
         assert program.communicate(timeout=TIMEOUT)[0] == "0\n"
 
 
+POOL = """
+import quorate
+client = quorate.Client()
+client.topics.create("squares", if_missing=True)
+def square(number):
+    client.publish("squares", number * number)
+if __name__ == "__main__":
+    with multiprocessing.Pool(2) as pool:
+        pool.map(square, range(4))
+"""
+
+
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_a_process_pool_publishes(client: Client, tmp_path: Path, method: str) -> None:
     file = tmp_path / "squares.py"
@@ -352,8 +295,8 @@ def test_a_process_pool_publishes(client: Client, tmp_path: Path, method: str) -
 def test_a_child_of_multiprocessing_flushes_at_its_end(client: Client, jobs: None) -> None:
     output_of("""
         import multiprocessing, quorate
+        publisher = quorate.Client().publisher("jobs", batch_messages=5)
         def send():
-            publisher = quorate.Client().publisher("jobs", batch_messages=5)
             for number in range(100):
                 publisher.send(number)
         multiprocessing.get_context("fork").Process(target=send).start()
@@ -395,15 +338,13 @@ def test_a_web_server_publishes_and_stops(
 def test_gevent_is_refused_with_the_remedy(client: Client) -> None:
     program = """
         import gevent.monkey, quorate
-        earlier = quorate.Client()
         gevent.monkey.patch_all(ssl=False)
-        for call in (quorate.Client, earlier.topics.list):
-            try:
-                call()
-            except RuntimeError as error:
-                print(error)
+        try:
+            quorate.Client()
+        except RuntimeError as error:
+            print(error)
     """
-    assert output_of(program).count("--worker-class gthread") == 2
+    assert "--worker-class gthread" in output_of(program)
 
 
 def test_a_killed_test_leaves_no_node() -> None:

@@ -3,11 +3,9 @@ from collections.abc import Iterator
 
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
-from test_publishing import lose_responses, lost
 from waiting import fails, on_event_loop, texts
 
-from quorate import AsyncClient, Client, Message, QuorateError, v1
-from quorate._refusal import refused_positions
+from quorate import AsyncClient, Client, v1
 from quorate._schemas import _descriptor_set
 
 BOOK = json.dumps({"type": "object", "properties": {"pages": {"type": "integer"}, "title": {"type": "string"}}})
@@ -31,10 +29,6 @@ def pages(client: Client) -> list[int]:
 
 def avro(type: str) -> str:
     return json.dumps({"type": "record", "name": "Book", "fields": [{"name": "pages", "type": type}]})
-
-
-def violation(positions: str) -> QuorateError:
-    return QuorateError("SCHEMA_VIOLATION", "refused", metadata={"positions": positions})
 
 
 def test_a_schema_is_revised_enforced_and_deleted(client: Client) -> None:
@@ -181,27 +175,6 @@ async def test_more_violations_than_one_refusal_lists(client: Client, books: Non
     assert pages(client) == list(range(0, 2_000, 2))
 
 
-@on_event_loop
-async def test_a_lost_response_stores_nothing_twice(
-    client: Client, books: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    lose_responses(monkeypatch, errors := [lost()])
-    async with AsyncClient() as aio:
-        publisher = aio.publisher("books")
-        receipts = [await publisher.send({"pages": it}) for it in (1, "wrong", 2)]
-        with fails("SCHEMA_VIOLATION"):
-            await publisher.flush()
-        assert receipts[2].result().duplicate
-
-        # As if the schema had been changed between the attempts.
-        errors += [lost(), violation("0")]
-        receipts = [await publisher.send({"pages": it}) for it in (3, 4)]
-        for outcome in (publisher.flush(), *receipts):
-            with fails("SCHEMA_VIOLATION", maybe_executed=True):
-                await outcome
-    assert pages(client) == [1, 2, 3, 4]
-
-
 def test_a_violation_fails_its_whole_transaction(client: Client, books: None) -> None:
     with fails("SCHEMA_VIOLATION") as raised, client.transaction() as transaction:
         transaction.publish("books", {"pages": 1})
@@ -210,13 +183,6 @@ def test_a_violation_fails_its_whole_transaction(client: Client, books: None) ->
     with client.transaction() as transaction:
         transaction.publish("books", {"pages": 2})
     assert pages(client) == [2]
-
-
-def test_malformed_positions_fail_the_whole_batch() -> None:
-    batch = [Message("data")] * 8
-    assert refused_positions(violation("0-2,7"), batch) == {0, 1, 2, 7}
-    for text in ("", "1,", "-1", "1-", "0,2-1", "1-2-3", "0,8", "0-999999999", "+1", " 1", "²", "1,x", "9" * 5_000):
-        assert not refused_positions(violation(text), batch), text
 
 
 def test_forward_compatibility_lets_an_enum_shrink(client: Client) -> None:

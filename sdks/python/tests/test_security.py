@@ -98,7 +98,7 @@ def test_a_certificate_must_be_trusted_and_have_the_expected_name(closed: DevClu
 
 def test_a_key_needs_tls_for_another_machine() -> None:
     # The constructor makes no connection.
-    with pytest.raises(ValueError, match="only with TLS"):
+    with pytest.raises(ValueError, match="only over TLS"):
         Client("broker.invalid:50051", key="secret")
 
 
@@ -121,10 +121,31 @@ def test_a_new_connection_uses_the_current_tls_files(closed: DevCluster, tmp_pat
 def test_a_key_function_that_hangs_does_not_outlast_the_timeout(closed: DevCluster) -> None:
     keys = Queue[str]()
     try:
-        with Client(closed.servers, key=keys.get, tls=closed.tls, timeout=0.1) as client, fails("DEADLINE_EXCEEDED"):
+        with Client(closed.servers, key=keys.get, tls=closed.tls, timeout=0.1) as client, fails("UNREACHABLE"):
             client.topics.list()
     finally:
         keys.put("late")
+
+
+def test_a_key_function_is_called_again_after_a_refusal(closed: DevCluster) -> None:
+    keys = [create_key(closed, "first", "reader")]
+    with Client(closed.servers, key=lambda: keys[-1], tls=closed.tls) as client, closed.client() as admin:
+        assert client.call(v1.WhoAmIRequest(), v1.WhoAmIResponse).caller == "key:first"
+        keys.append(create_key(closed, "second", "reader"))
+        admin.call(v1.RevokeKeyRequest(name="first"), v1.RevokeKeyResponse)
+        assert client.call(v1.WhoAmIRequest(), v1.WhoAmIResponse).caller == "key:second"
+        admin.call(v1.RevokeKeyRequest(name="second"), v1.RevokeKeyResponse)
+        with fails("UNAUTHENTICATED"):
+            client.topics.list()
+
+
+def test_the_error_of_a_key_function_is_reported(closed: DevCluster) -> None:
+    def fetch_token() -> str:
+        raise OSError("the provider is down")
+
+    with Client(closed.servers, key=fetch_token, tls=closed.tls, timeout=2) as client, fails("UNREACHABLE") as raised:
+        client.topics.list()
+    assert "OSError: the provider is down" in raised.value.message
 
 
 def test_a_sender_may_ask_about_and_cancel_only_its_own_tasks(closed: DevCluster) -> None:

@@ -1,11 +1,10 @@
-"""Generates `quorate.v1` from the protos and the error reference. With `--check`, only compares.
+"""Generates `quorate.v1` from the protos. With `--check`, only compares.
 
 The stubs are generated from descriptors without comments, so a changed comment changes no stub. The HTTP annotations
 are removed, so the stubs import nothing from `google.api`.
 """
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -26,12 +25,8 @@ def protoc(*arguments: str) -> None:
 
 
 def descriptors(scratch: Path) -> FileDescriptorSet:
-    private = scratch / "proto/quorate/v1"
-    private.mkdir(parents=True)
-    own = [shutil.copy(path, private / f"_{path.name}") for path in sorted(SDK.glob("tools/*.proto"))]
-    sources = [str(path) for path in (*sorted(REPOSITORY.glob("proto/quorate/v1/*.proto")), *own)]
-    includes = [f"-I{root / 'proto'}" for root in (REPOSITORY, scratch)]
-    protoc(*includes, "--include_imports", f"--descriptor_set_out={scratch / 'full'}", *sources)
+    sources = [str(path) for path in sorted(REPOSITORY.glob("proto/quorate/v1/*.proto"))]
+    protoc(f"-I{REPOSITORY / 'proto'}", "--include_imports", f"--descriptor_set_out={scratch / 'full'}", *sources)
     files = FileDescriptorSet.FromString((scratch / "full").read_bytes())
     for file in files.file:
         if file.name.startswith("quorate/"):
@@ -48,17 +43,8 @@ def exports(files: FileDescriptorSet) -> str:
     for file in files.file:
         if file.package == "quorate.v1":
             names = [message.name for message in file.message_type] + [enum.name for enum in file.enum_type]
-            lines += [f"from .{Path(file.name).stem}_pb2 import {name} as {name}" for name in names]
+            lines += [f"lazy from .{Path(file.name).stem}_pb2 import {name} as {name}" for name in names]
     return "\n".join(lines) + "\n"
-
-
-def reasons() -> str:
-    table = (REPOSITORY / "docs/reference/errors.md").read_text()
-    rows = re.findall(r"^\| `(\w+)` \| \w+ \| (no|maybe|not applicable) \| ([^|]+) \|", table, re.MULTILINE)
-    if not rows or len(rows) != table.count("\n| `"):
-        sys.exit("docs/reference/errors.md has rows in an unknown format")
-    lines = [f'    "{name}": ({executed == "maybe"}, {advice != "surface"}),\n' for name, executed, advice in rows]
-    return f"{HEADER}# reason: (maybe executed, retryable)\nREASONS = {{\n{''.join(sorted(lines))}}}\n"
 
 
 def generate(scratch: Path) -> Path:
@@ -70,7 +56,6 @@ def generate(scratch: Path) -> Path:
     protoc(source, f"--grpc_python_out={scratch}", *(file.name for file in ours if file.service))
     package = scratch / "quorate/v1"
     (package / "__init__.py").write_text(exports(files))
-    (package / "_reasons.py").write_text(reasons())
     return package
 
 

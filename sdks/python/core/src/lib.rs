@@ -8,6 +8,7 @@ mod client;
 mod error;
 mod logging;
 mod runtime;
+mod sockets;
 mod wakeups;
 
 use std::time::Duration;
@@ -38,6 +39,7 @@ fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(runtime::after_fork, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::before_fork, module)?)?;
     module.add_function(wrap_pyfunction!(runtime::finish_background_work, module)?)?;
+    module.add_function(wrap_pyfunction!(sockets::take_sockets, module)?)?;
     module.add_class::<call::Call>()?;
     module.add_class::<client::Client>()?;
     module.add_class::<wakeups::Wakeups>()?;

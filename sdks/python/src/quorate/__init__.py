@@ -4,7 +4,6 @@ Start with `Client`, which blocks, or with `AsyncClient` for asyncio. Both have 
 `QuorateError`. `quorate.v1` has the messages of the gRPC API, and `quorate.testing` starts throwaway clusters.
 """
 
-from . import v1
 from ._admin import (
     AsyncSubscriptions,
     AsyncTopics,
@@ -17,52 +16,36 @@ from ._admin import (
     Redriven,
     Retention,
     Retry,
+    Subscriptions,
     SubscriptionSettings,
+    Topics,
     TopicSettings,
 )
-from ._blobs import AsyncBlobs
-from ._blocking import (
-    Blobs,
-    Bus,
-    Client,
-    Delivery,
-    Messages,
-    Publisher,
-    Reader,
-    Replier,
-    Schedules,
-    Schemas,
-    Store,
-    Streams,
-    Subscriber,
-    Subscriptions,
-    Topics,
-    Transaction,
-    Watch,
-)
-from ._bus import AsyncBus
+from ._blobs import AsyncBlobs, Blobs
+from ._blocking import Client
+from ._bus import AsyncBus, Bus
 from ._bus_handler import BusCall, HandlerOptions
 from ._client import AsyncClient
 from ._credentials import Tls
-from ._delivery import AsyncDelivery
+from ._delivery import AsyncDelivery, Delivery, Settled
 from ._envelope import Envelope, Opener, Sealer
 from ._errors import PermanentError, QuorateError
 from ._keyring import Keyring, KeyService, SealingKey, Signer
 from ._message import Blob, Message, MessageOptions, Payload, ReceivedMessage, Start
-from ._message_status import AsyncMessages, Cancellation, MessageState, MessageStatus
-from ._publisher import AsyncPublisher, Published
-from ._reader import AsyncReader
-from ._requests import AsyncReplier, Gathered, Request
+from ._message_status import AsyncMessages, Cancellation, Messages, MessageState, MessageStatus
+from ._publisher import AsyncPublisher, Published, Publisher
+from ._reader import AsyncReader, Reader
+from ._requests import AsyncReplier, Gathered, Replier, Request
 from ._saga import Saga, SagaCall, SagaFailure, SagaState, SagaStatus, Step
-from ._schedules import AsyncSchedules, ScheduleSettings, ScheduleTiming
-from ._schemas import AsyncSchemas, SchemaCompatibility, SchemaType
-from ._store import AsyncStore
-from ._streams import Aggregate, AsyncStreams
-from ._subscribe_stream import Settled
-from ._subscriber import AsyncSubscriber
+from ._schedules import AsyncSchedules, Schedules, ScheduleSettings, ScheduleTiming
+from ._schemas import AsyncSchemas, SchemaCompatibility, Schemas, SchemaType
+from ._store import AsyncStore, Store
+from ._streams import Aggregate, AsyncStreams, Streams
+from ._subscriber import AsyncSubscriber, Subscriber
 from ._tracing import configure_tracing
-from ._transaction import AsyncTransaction, Committed
-from ._watch import AsyncWatch, CaughtUp, Change, Deleted, Entry, Reset
+from ._transaction import AsyncTransaction, Committed, Transaction
+from ._watch import AsyncWatch, CaughtUp, Change, Deleted, Entry, Reset, Watch
+lazy from . import v1
 
 __all__ = [
     "Aggregate",

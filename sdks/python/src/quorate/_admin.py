@@ -1,23 +1,24 @@
 """Topics and subscriptions. Results are the messages of `quorate.v1`."""
 
-import asyncio
-import uuid
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Literal, TypedDict, Unpack
 
-from google.protobuf.field_mask_pb2 import FieldMask
-from google.protobuf.message import Message
+lazy from google.protobuf.field_mask_pb2 import FieldMask
+lazy from google.protobuf.message import Message
 
-from . import v1
-from ._cluster import Cluster
-from ._credentials import log
-from ._errors import QuorateError, check_number, error_for
+from . import _core
+from ._call import call, request_id
+from ._errors import QuorateError, check_number, logger
 from ._message import Seconds, Start, duration, position
-from ._waiting import Backoff
+from ._sync import _blocking, _Wrapper
+lazy from . import v1
 
 _FULL_BACKLOG_SECONDS = 1
+# The wait for a node to learn of a resource that another client has just created.
+_LOST_RACE_SECONDS = 0.05
 
 
 @dataclass(frozen=True)
@@ -173,7 +174,7 @@ class SubscriptionSettings(TypedDict, total=False):
     dead_letter: DeadLetter | None
     filter: str
     labels: Mapping[str, str]
-    route: v1.Route | None
+    route: "v1.Route | None"  # noqa: UP037 - without quotes, defining this class would import protobuf
     circuit_breaker: CircuitBreaker | None
     push: Push | None
     max_deliveries_per_second: int | None
@@ -182,8 +183,8 @@ class SubscriptionSettings(TypedDict, total=False):
 class AsyncTopics:
     """Administers topics. This is `client.topics`."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    def __init__(self, core: _core.Client) -> None:
+        self._core = core
 
     async def create(
         self,
@@ -204,19 +205,19 @@ class AsyncTopics:
 
         async def create() -> v1.Topic:
             request = v1.CreateTopicRequest(topic=wire, request_id=request_id())
-            return (await self._cluster.call(request, v1.CreateTopicResponse)).topic
+            return (await call(self._core, request, v1.CreateTopicResponse)).topic
 
         async def get() -> v1.Topic:
             existing = await self.get(name)
             for difference in _kind_differences(settings, existing):
-                log.warning("topic %s exists already, and %s", name, difference)
+                logger().warning("topic %s exists already, and %s", name, difference)
             return existing
 
         if not if_missing:
             return await create()
-        topic = await _get_or_create(self._cluster, "TOPIC", get, create)
+        topic = await _get_or_create(self._core, "TOPIC", get, create)
         if keyed and not topic.keyed:
-            raise error_for("TOPIC_NOT_KEYED", f"topic {name!r} exists, and isn't keyed")
+            raise QuorateError("TOPIC_NOT_KEYED", f"topic {name!r} exists, and isn't keyed")
         return topic
 
     async def create_store(
@@ -234,19 +235,19 @@ class AsyncTopics:
         settings["compaction"] = settings.get("compaction") or Compaction()
         topic = await self.create(name, keyed=True, partitioner=partitioner, if_missing=if_missing, **settings)
         if if_missing and not topic.HasField("compaction"):
-            raise error_for("TOPIC_NOT_KEYED", f"topic {name!r} exists, and isn't a store: it has no compaction")
+            raise QuorateError("TOPIC_NOT_KEYED", f"topic {name!r} exists, and isn't a store: it has no compaction")
         return topic
 
     async def get(self, name: str) -> v1.Topic:
         """Returns a topic with the status of its partitions. Their `cleanup` covers queues, compaction and the tier."""
-        return (await self._cluster.call(v1.GetTopicRequest(name=name), v1.GetTopicResponse)).topic
+        return (await call(self._core, v1.GetTopicRequest(name=name), v1.GetTopicResponse)).topic
 
     async def list(self) -> Sequence[v1.Topic]:
         """Returns all topics."""
         topics: list[v1.Topic] = []
         request = v1.ListTopicsRequest(page_size=1_000)
         while True:
-            page = await self._cluster.call(request, v1.ListTopicsResponse)
+            page = await call(self._core, request, v1.ListTopicsResponse)
             topics += page.topics
             if not page.next_page_token:
                 return topics
@@ -256,8 +257,8 @@ class AsyncTopics:
         """Changes the given settings."""
         mask = FieldMask(paths=list(settings))
         request = v1.UpdateTopicRequest(topic=_topic(name, settings), update_mask=mask, request_id=request_id())
-        topic = (await self._cluster.call(request, v1.UpdateTopicResponse)).topic
-        await self._cluster.refresh()
+        topic = (await call(self._core, request, v1.UpdateTopicResponse)).topic
+        await self._core.refresh_topic(name)
         return topic
 
     async def compact(self, name: str) -> None:
@@ -265,7 +266,7 @@ class AsyncTopics:
 
         It returns at once. `cleanup.requested` in a partition's status is false again when that partition is done.
         """
-        await self._cluster.call(v1.CompactTopicRequest(name=name), v1.CompactTopicResponse)
+        await call(self._core, v1.CompactTopicRequest(name=name), v1.CompactTopicResponse)
 
     async def delete(self, name: str) -> None:
         """Deletes a topic with its messages, its subscriptions, and the routes from it."""
@@ -274,16 +275,16 @@ class AsyncTopics:
     async def delete_and_list(self, name: str) -> v1.DeleteTopicResponse:
         """Like `delete`, and names the deleted `subscriptions` and `routes`, unless the call was retried."""
         request = v1.DeleteTopicRequest(name=name, request_id=request_id())
-        deleted = await self._cluster.call(request, v1.DeleteTopicResponse)
-        await self._cluster.refresh()
+        deleted = await call(self._core, request, v1.DeleteTopicResponse)
+        await self._core.refresh_topic(name)
         return deleted
 
 
 class AsyncSubscriptions:
     """Administers subscriptions. This is `client.subscriptions`."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    def __init__(self, core: _core.Client) -> None:
+        self._core = core
 
     async def create(
         self,
@@ -308,26 +309,28 @@ class AsyncSubscriptions:
         async def create() -> v1.Subscription:
             wire_start = None if start is None else position(start)
             request = v1.CreateSubscriptionRequest(subscription=wire, start=wire_start, request_id=request_id())
-            return (await self._cluster.call(request, v1.CreateSubscriptionResponse)).subscription
+            return (await call(self._core, request, v1.CreateSubscriptionResponse)).subscription
 
         if not if_missing:
             return await create()
-        found = await _get_or_create(self._cluster, "SUBSCRIPTION", lambda: self.get(name, status=False), create)
+        found = await _get_or_create(self._core, "SUBSCRIPTION", lambda: self.get(name, status=False), create)
         if found.topic != topic:
-            raise error_for("SUBSCRIPTION_EXISTS", f"subscription {name!r} belongs to {found.topic!r}, not {topic!r}")
+            raise QuorateError(
+                "SUBSCRIPTION_EXISTS", f"subscription {name!r} belongs to {found.topic!r}, not {topic!r}"
+            )
         return found
 
     async def get(self, name: str, *, status: bool = True) -> v1.Subscription:
         """Returns a subscription. With `status`, `partition_status` has its backlog, counters and consumers."""
         request = v1.GetSubscriptionRequest(name=name, without_status=not status)
-        return (await self._cluster.call(request, v1.GetSubscriptionResponse)).subscription
+        return (await call(self._core, request, v1.GetSubscriptionResponse)).subscription
 
     async def list(self, topic: str = "") -> Sequence[v1.Subscription]:
         """Returns the subscriptions of a topic, or all."""
         subscriptions: list[v1.Subscription] = []
         request = v1.ListSubscriptionsRequest(topic=topic, page_size=1_000)
         while True:
-            page = await self._cluster.call(request, v1.ListSubscriptionsResponse)
+            page = await call(self._core, request, v1.ListSubscriptionsResponse)
             subscriptions += page.subscriptions
             if not page.next_page_token:
                 return subscriptions
@@ -338,17 +341,17 @@ class AsyncSubscriptions:
         mask = FieldMask(paths=[f"{it}_policy" if it in ("retry", "dead_letter") else it for it in settings])
         wire = _subscription(name, settings)
         request = v1.UpdateSubscriptionRequest(subscription=wire, update_mask=mask, request_id=request_id())
-        return (await self._cluster.call(request, v1.UpdateSubscriptionResponse)).subscription
+        return (await call(self._core, request, v1.UpdateSubscriptionResponse)).subscription
 
     async def pause(self, name: str) -> v1.Subscription:
         """Stops deliveries until `resume`. Subscribers stay connected, and can settle their messages in flight."""
         request = v1.PauseSubscriptionRequest(name=name, request_id=request_id())
-        return (await self._cluster.call(request, v1.PauseSubscriptionResponse)).subscription
+        return (await call(self._core, request, v1.PauseSubscriptionResponse)).subscription
 
     async def resume(self, name: str) -> v1.Subscription:
         """Ends a pause, and closes the circuit breakers."""
         request = v1.ResumeSubscriptionRequest(name=name, request_id=request_id())
-        return (await self._cluster.call(request, v1.ResumeSubscriptionResponse)).subscription
+        return (await call(self._core, request, v1.ResumeSubscriptionResponse)).subscription
 
     async def redrive(self, name: str, *, filter: str = "", message_id: str = "") -> Redriven:
         """Delivers a subscription's dead-lettered messages again, to that subscription only, with attempt 1.
@@ -359,11 +362,11 @@ class AsyncSubscriptions:
         request = v1.RedriveDeadLettersRequest(name=name, filter=filter, message_id=message_id)
         total = Redriven(0, 0)
         while True:
-            page = await self._cluster.call(request, v1.RedriveDeadLettersResponse)
+            page = await call(self._core, request, v1.RedriveDeadLettersResponse)
             total = Redriven(total.redriven + page.redriven, total.unavailable + page.unavailable)
             request.page_token = page.next_page_token
             if page.backlog_full:
-                await asyncio.sleep(_FULL_BACKLOG_SECONDS)
+                await self._core.sleep(_FULL_BACKLOG_SECONDS)
             elif not page.next_page_token:
                 return total
 
@@ -373,7 +376,7 @@ class AsyncSubscriptions:
         A seek to a time keeps the earlier messages that the subscription has yet to finish, unless `force` is set.
         """
         request = v1.SeekSubscriptionRequest(name=name, position=position(start), force=force, request_id=request_id())
-        await self._cluster.call(request, v1.SeekSubscriptionResponse)
+        await call(self._core, request, v1.SeekSubscriptionResponse)
 
     async def delete(self, name: str, *, force: bool = False) -> None:
         """Deletes a subscription. Its topic keeps the messages.
@@ -381,21 +384,42 @@ class AsyncSubscriptions:
         Without `force`, it fails with `WOULD_DROP_MESSAGES` if it has a backlog in a queue with another subscription.
         """
         request = v1.DeleteSubscriptionRequest(name=name, force=force, request_id=request_id())
-        await self._cluster.call(request, v1.DeleteSubscriptionResponse)
+        await call(self._core, request, v1.DeleteSubscriptionResponse)
 
 
-def request_id() -> str:
-    return uuid.uuid4().hex
+class Topics(_Wrapper[AsyncTopics]):
+    __doc__ = AsyncTopics.__doc__
+    create = _blocking(AsyncTopics.create)
+    create_store = _blocking(AsyncTopics.create_store)
+    get = _blocking(AsyncTopics.get)
+    list = _blocking(AsyncTopics.list)
+    update = _blocking(AsyncTopics.update)
+    compact = _blocking(AsyncTopics.compact)
+    delete = _blocking(AsyncTopics.delete)
+    delete_and_list = _blocking(AsyncTopics.delete_and_list)
+
+
+class Subscriptions(_Wrapper[AsyncSubscriptions]):
+    __doc__ = AsyncSubscriptions.__doc__
+    create = _blocking(AsyncSubscriptions.create)
+    get = _blocking(AsyncSubscriptions.get)
+    list = _blocking(AsyncSubscriptions.list)
+    update = _blocking(AsyncSubscriptions.update)
+    pause = _blocking(AsyncSubscriptions.pause)
+    resume = _blocking(AsyncSubscriptions.resume)
+    redrive = _blocking(AsyncSubscriptions.redrive)
+    seek = _blocking(AsyncSubscriptions.seek)
+    delete = _blocking(AsyncSubscriptions.delete)
 
 
 async def _get_or_create[T](
-    cluster: Cluster,
+    core: _core.Client,
     kind: Literal["TOPIC", "SUBSCRIPTION"],
     get: Callable[[], Awaitable[T]],
     create: Callable[[], Awaitable[T]],
 ) -> T:
     """Looks first, so that an existing resource needs no permission to create it. Repeats after a lost race."""
-    backoff = Backoff(cluster.timeout)
+    deadline = time.monotonic() + core.timeout
     while True:
         try:
             return await get()
@@ -405,9 +429,9 @@ async def _get_or_create[T](
         try:
             return await create()
         except QuorateError as error:
-            if error.reason != f"{kind}_EXISTS":
+            if error.reason != f"{kind}_EXISTS" or time.monotonic() >= deadline:
                 raise
-            await backoff.wait(replace(error, retryable=True))
+        await core.sleep(_LOST_RACE_SECONDS)
 
 
 def _topic(name: str, settings: TopicSettings) -> v1.Topic:

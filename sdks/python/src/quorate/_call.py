@@ -1,25 +1,28 @@
 """The generic call, on which administration is built."""
 
-from . import _core
+import os
 
 lazy from google.protobuf.message import Message
 
+from . import _core
+
 
 async def call[M: Message](
-    core: _core.Client,
-    request: Message,
-    response_type: type[M],
-    *,
-    timeout: float | None = None,
-    idempotent: bool = True,
+    core: _core.Client, request: Message, response_type: type[M], *, idempotent: bool = True
 ) -> M:
     """Makes a unary call. An attempt that may have been executed is repeated only if the call is `idempotent`."""
-    return response_type.FromString(await core.call(_path(request), request.SerializeToString(), timeout, idempotent))
+    return response_type.FromString(await core.call(_path(request), request.SerializeToString(), idempotent))
+
+
+def request_id() -> str:
+    return os.urandom(16).hex()
 
 
 def _path(request: Message) -> str:
-    for service in request.DESCRIPTOR.file.services_by_name.values():
+    """Finds the RPC that takes this request. Each RPC has a request type of its own."""
+    descriptor = request.DESCRIPTOR
+    for service in descriptor.file.services_by_name.values():
         for method in service.methods:
-            if method.input_type is request.DESCRIPTOR and not (method.client_streaming or method.server_streaming):
+            if method.input_type is descriptor:
                 return f"/{service.full_name}/{method.name}"
-    raise ValueError(f"{request.DESCRIPTOR.full_name} isn't the request of a unary RPC")
+    raise TypeError(f"{descriptor.full_name} isn't the request of an RPC")

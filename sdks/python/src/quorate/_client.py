@@ -1,40 +1,33 @@
 """The asyncio client."""
 
-import asyncio
 import copy
 import os
-import re
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Self, Unpack
 
-from google.protobuf.message import Message as ProtobufMessage
+lazy from google.protobuf.message import Message as ProtobufMessage
 
-from . import v1
-from ._admin import AsyncSubscriptions, AsyncTopics, Exponential, Retry, request_id
+from . import _core, _process
+from ._admin import AsyncSubscriptions, AsyncTopics, Exponential, Retry
 from ._blobs import AsyncBlobs
 from ._bus import AsyncBus
-from ._cluster import Cluster
-from ._consumer import Consumer
-from ._consumer_name import check_consumer_name
-from ._credentials import Authorization, FilePath, Tls, read_text
+from ._call import call, request_id
+from ._credentials import FilePath, Tls, check_files
 from ._envelope import Opener, Sealer, as_opener, as_sealer
 from ._errors import check_number, check_range
 from ._keyring import KeyService
-from ._message import MessageOptions, Payload, Start, duration
+from ._message import MessageOptions, Payload, Start
 from ._message_status import AsyncMessages
-from ._payload import to_bytes
 from ._publisher import AsyncPublisher, Published
-from ._reader import AsyncReader, Fetcher
-from ._requests import AsyncReplier, Gathered
+from ._reader import AsyncReader
+from ._requests import AsyncReplier, Gathered, gather, request
 from ._schedules import AsyncSchedules
 from ._schemas import AsyncSchemas
 from ._store import AsyncStore
 from ._streams import AsyncStreams
 from ._subscriber import AsyncSubscriber
-from ._tracing import call_span, with_trace
 from ._transaction import AsyncTransaction
-from ._watch import AsyncWatch
 
 _DEFAULT_RETRY = Exponential(0.1, 60)
 _READING_RPCS = ("Get", "List", "Test", "Plan", "Snapshot", "ReadStream", "WhoAmI", "Trace", "Decode", "Diagnose")
@@ -72,8 +65,7 @@ class AsyncClient:
         timeout: float | None = None,
         consumer_name: str | None = None,
     ) -> None:
-        check_consumer_name(consumer_name or "")
-        self._consumer_name = consumer_name
+        _process.refuse_gevent()
         if key is not None and key_file is not None:
             raise ValueError("give key or key_file, not both")
         if servers is None:
@@ -82,31 +74,28 @@ class AsyncClient:
             from_env = Tls(_env("CA_FILE"), _env("SERVER_NAME"), _env("CERT_FILE"), _env("CERT_KEY_FILE"))
             tls = tls or (from_env if from_env != Tls() else None)
         seeds = [address.strip() for address in (servers.split(",") if isinstance(servers, str) else servers)]
-        for address in seeds or [""]:
-            if not re.fullmatch(r"(\[[^\]]+\]|[^\s:/]+):\d{1,5}", address):
-                raise ValueError(f"the address is {address!r}; it must be host:port")
+        if tls:
+            check_files(tls)
         self._publish_timeout: float = 60 if timeout is None else timeout
         timeout = 30 if timeout is None else timeout
         check_range("timeout", timeout, 0.001, 86_400)
-        source = key if key_file is None else lambda: read_text(key_file)
-        self._cluster = Cluster(seeds, tls, None if source is None else Authorization(source), timeout)
-        self._children: weakref.WeakSet[
-            AsyncBus | AsyncPublisher | AsyncReader | AsyncReplier | AsyncSubscriber | AsyncWatch
-        ] = weakref.WeakSet()
+        self._core = _core.Client(seeds, key, key_file, tls, timeout, consumer_name)
+        self._children: weakref.WeakSet[_process.Child] = weakref.WeakSet()
         self._publishers: dict[str, AsyncPublisher] = {}
-        self.topics = AsyncTopics(self._cluster)
-        self.subscriptions = AsyncSubscriptions(self._cluster)
-        self.schemas = AsyncSchemas(self._cluster)
-        self.schedules = AsyncSchedules(self._cluster)
-        self.messages = AsyncMessages(self._cluster)
-        self.blobs = AsyncBlobs(self._cluster)
+        self.topics = AsyncTopics(self._core)
+        self.subscriptions = AsyncSubscriptions(self._core)
+        self.schemas = AsyncSchemas(self._core)
+        self.schedules = AsyncSchedules(self._core)
+        self.messages = AsyncMessages(self._core)
+        self.blobs = AsyncBlobs(self._core)
 
     async def publish(
         self, topic: str, data: object, *, timeout: float | None = None, **options: Unpack[MessageOptions]
     ) -> Published:
         """Publishes data or a `Message`, and waits until it is stored. Concurrent calls share batches."""
         if topic not in self._publishers:
-            self._publishers[topic] = self.publisher(topic, timeout=self._publish_timeout)
+            # Another thread may be faster.
+            self._publishers.setdefault(topic, self.publisher(topic, timeout=self._publish_timeout))
         return await self._publishers[topic].publish(data, timeout=timeout, **options)
 
     def publisher(
@@ -133,7 +122,7 @@ class AsyncClient:
                 only one message with a deduplication id in flight.
         """
         settings = (batch_messages, batch_bytes, buffer_bytes, timeout, as_sealer(keyring), pause_keys_on_failure)
-        return self._adopt(AsyncPublisher(self._cluster, topic, *settings))
+        return self._adopt(AsyncPublisher(self._core, topic, *settings))
 
     def subscriber(
         self,
@@ -161,7 +150,7 @@ class AsyncClient:
         check_number("reconnect_timeout", reconnect_timeout)
         check_number("shutdown_timeout", shutdown_timeout)
         limits = (outstanding_messages, outstanding_bytes, extend_for, reconnect_timeout)
-        consumer = Consumer(self._cluster, subscription, *limits, self._consumer_name)
+        consumer = Consumer(self._core, subscription, *limits, self._consumer_name)
         return self._adopt(AsyncSubscriber(consumer, shutdown_timeout, as_opener(keyring)))
 
     def reader(
@@ -194,7 +183,7 @@ class AsyncClient:
         """
         check_number("reconnect_timeout", reconnect_timeout)
         settings = (start, positions or {}, partitions, filter, stop_at_end, reconnect_timeout, as_opener(keyring))
-        return self._adopt(AsyncReader(Fetcher(self._cluster, topic, *settings, zone)))
+        return self._adopt(AsyncReader(Fetcher(self._core, topic, *settings, zone)))
 
     async def request(
         self,
@@ -213,12 +202,7 @@ class AsyncClient:
         With `retry_elsewhere`, the broker sends the request once more, to another replier, if the first fails it or is
         lost. It may then be executed twice.
         """
-        check_range("timeout", timeout, 0.001, 30)
-        with call_span("send", name):
-            request = v1.SendRequestRequest(name=name, data=to_bytes(data), attributes=with_trace(attributes or {}))
-            request.retry_elsewhere = retry_elsewhere
-            reply = await self._cluster.call(request, v1.SendRequestResponse, timeout=timeout, idempotent=False)
-        return Payload(reply.data, reply.attributes)
+        return await request(self._core, name, data, attributes, timeout, retry_elsewhere)
 
     async def gather(
         self,
@@ -230,18 +214,7 @@ class AsyncClient:
         timeout: float = 5,
     ) -> Gathered:
         """Sends a request to every replier. Returns when all or `max_replies` have answered, or after `timeout`."""
-        check_range("timeout", timeout, 0.001, 30)
-        with call_span("send", name):
-            request = v1.GatherRepliesRequest(
-                name=name,
-                data=to_bytes(data),
-                attributes=with_trace(attributes or {}),
-                max_replies=max_replies,
-                wait=duration(timeout),
-            )
-            result = await self._cluster.call(request, v1.GatherRepliesResponse, timeout=timeout + 1, idempotent=False)
-        replies = [Payload(reply.data, reply.attributes) for reply in result.replies]
-        return Gathered(replies, list(result.errors), result.unanswered)
+        return await gather(self._core, name, data, attributes, max_replies, timeout)
 
     def replier(
         self, name: str, *, reconnect_timeout: float | None = None, shutdown_timeout: float = 30
@@ -251,27 +224,24 @@ class AsyncClient:
         Without `reconnect_timeout`, `run` fails after an outage of 60 s, and a replier whose `start` has returned
         waits out any outage.
         """
-        return self._adopt(AsyncReplier(self._cluster, name, reconnect_timeout, shutdown_timeout, self._consumer_name))
+        return self._adopt(AsyncReplier(self._core, name, reconnect_timeout, shutdown_timeout))
 
     def transaction(self, id: str | None = None) -> AsyncTransaction:
         """Begins a transaction. For ten minutes, repeating it with the same `id` changes nothing."""
-        return AsyncTransaction(self._cluster, id)
+        return AsyncTransaction(self._core, id)
 
     async def decide(self, handle: str, *, publish: bool) -> None:
         """Publishes or discards a half message. The first decision stands; the other one is `TRANSACTION_DECIDED`."""
-        decisions = v1.TransactionDecision
-        decision = decisions.TRANSACTION_DECISION_PUBLISH if publish else decisions.TRANSACTION_DECISION_DISCARD
-        request = v1.DecideTransactionRequest(handle=handle, decision=decision)
-        await self._cluster.call(request, v1.DecideTransactionResponse)
+        await _core.decide(self._core, handle, publish)
 
     def streams(self, topic: str, *, keyring: KeyService | tuple[Sealer, Opener] | None = None) -> AsyncStreams:
         """Returns the event streams of a keyed topic. With a `keyring`, an event that can't be opened fails a read."""
         sealer, opener = keyring if isinstance(keyring, tuple) else (keyring, keyring)
-        return AsyncStreams(self._cluster, topic, as_sealer(sealer), as_opener(opener))
+        return AsyncStreams(self._core, topic, as_sealer(sealer), as_opener(opener))
 
     def store(self, name: str) -> AsyncStore:
         """Returns a key-value store. `topics.create_store` creates one."""
-        return AsyncStore(self._cluster, name, self._adopt)
+        return AsyncStore(self._core, name, self._adopt)
 
     async def projection(
         self, name: str, topic: str, *, keyring: KeyService | Opener | None = None, reconnect_timeout: float = 60
@@ -330,22 +300,23 @@ class AsyncClient:
             request = copy.copy(request)
             setattr(request, "request_id", request_id())  # noqa: B010 - only some requests have it
         idempotent = idempotent or hasattr(request, "request_id") or request.DESCRIPTOR.name.startswith(_READING_RPCS)
-        return await self._cluster.call(request, response_type, idempotent=idempotent)
+        return await call(self._core, request, response_type, idempotent=idempotent)
 
     async def close(self) -> None:
         """Closes everything that the client has created, and then its connections. Raises what a flush raises."""
-        if self._cluster.is_inherited():
-            return
-        outcomes: list[BaseException | None] = []
+        errors = []
         try:
-            # Handlers may publish until they end.
-            for publishers in (False, True):
-                children = [child for child in self._children if isinstance(child, AsyncPublisher) == publishers]
-                outcomes += await asyncio.gather(*(child.close() for child in children), return_exceptions=True)
+            # Handlers may create publishers until they end.
+            for select in (_process.stopped_consumers, _process.publishers):
+                for child in select(list(self._children)):
+                    try:
+                        await child.close()
+                    except Exception as error:
+                        errors.append(error)
         finally:
-            await self._cluster.close()
-        if error := next(filter(None, outcomes), None):
-            raise error
+            self._core.close()
+        if errors:
+            raise errors[0]
 
     async def __aenter__(self) -> Self:
         return self
@@ -353,11 +324,9 @@ class AsyncClient:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def _adopt[Child: (AsyncBus, AsyncPublisher, AsyncReader, AsyncReplier, AsyncSubscriber, AsyncWatch)](
-        self, child: Child
-    ) -> Child:
-        self._cluster.refuse_inherited()
+    def _adopt[C: _process.Child](self, child: C) -> C:
         self._children.add(child)
+        _process.children[child] = self._core
         return child
 
 

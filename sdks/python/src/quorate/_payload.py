@@ -1,23 +1,23 @@
 """Converts payloads to bytes, and JSON to dataclasses and Pydantic models. Pydantic itself is never imported."""
 
-import base64
 import dataclasses
 import enum
 import functools
-import json
+import sys
 import types
 import typing
 from collections import abc
 from contextlib import suppress
 from datetime import date, datetime, timedelta
-from decimal import Decimal
 from typing import Any
-from uuid import UUID
+lazy import base64
+lazy import json
+lazy from decimal import Decimal
+lazy from uuid import UUID
 
-from google.protobuf import json_format
-from google.protobuf.message import Message as ProtobufMessage
+lazy from google.protobuf import json_format
 
-from ._credentials import log
+from ._errors import logger
 
 _MICROSECOND = timedelta(microseconds=1)
 # Go writes an empty slice or map as null.
@@ -57,21 +57,29 @@ def _plain(value: Any) -> object:
         return base64.b64encode(value).decode()
     if isinstance(value, timedelta):
         return value // _MICROSECOND * 1000
-    if isinstance(value, ProtobufMessage):
+    if _is_protobuf(type(value)):
         return json_format.MessageToDict(value)
     raise TypeError(f"a {type(value).__name__} can't be written as JSON")
 
 
-_ENCODER = json.JSONEncoder(default=_plain, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
+def _is_protobuf(kind: type) -> bool:
+    """A program that hasn't imported protobuf has none of its messages, and shouldn't wait for that import."""
+    module = sys.modules.get("google.protobuf.message")
+    return module is not None and issubclass(kind, module.Message)
+
+
+@functools.cache
+def _encoder() -> json.JSONEncoder:
+    return json.JSONEncoder(default=_plain, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
 
 
 def to_json(value: object) -> bytes:
     try:
-        return _ENCODER.encode(value).encode()
+        return _encoder().encode(value).encode()
     except TypeError:
         # The encoder doesn't pass keys to `_plain`. Converting them first would slow down all other payloads.
         pass
-    return _ENCODER.encode(_with_plain_keys(value)).encode()
+    return _encoder().encode(_with_plain_keys(value)).encode()
 
 
 def _with_plain_keys(value: object) -> object:
@@ -118,7 +126,7 @@ def _convert(value: Any, target: Any, path: str) -> Any:
     arguments = typing.get_args(target)
     if kind is typing.Union:
         return _convert_union(value, target, path)
-    if type(value) is not kind and isinstance(kind, type) and issubclass(kind, ProtobufMessage):
+    if type(value) is not kind and isinstance(kind, type) and _is_protobuf(kind):
         try:
             return json_format.ParseDict(value, kind(), ignore_unknown_fields=True)
         except (json_format.ParseError, TypeError) as error:
@@ -199,7 +207,7 @@ def _field_names(kind: Any) -> set[str] | None:
 
 @functools.lru_cache(1_000)
 def _warn_of_ambiguity(chosen: str, other: str) -> None:
-    log.warning("a payload fits both %s and %s, and becomes the first; give each a Literal field", chosen, other)
+    logger().warning("a payload fits both %s and %s, and becomes the first; give each a Literal field", chosen, other)
 
 
 def _convert_key(key: str, target: Any, path: str) -> Any:

@@ -3,21 +3,18 @@
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Literal, TypedDict, Unpack
-from zoneinfo import ZoneInfo
+lazy from zoneinfo import ZoneInfo
 
-from . import v1
-from ._admin import request_id
-from ._cluster import Cluster
+from . import _core
+from ._call import call, request_id
 from ._errors import QuorateError, check_range
-from ._message import Message, Seconds, duration, seconds, to_wire
+from ._message import Message, Seconds, duration, seconds
+from ._sync import _blocking, _Wrapper
+lazy from . import v1
 
 _INTERVAL_SECONDS_MAX = 366 * 24 * 3600
 _MISSED_LIMIT_MAX = 100
-_POLICIES = {
-    "latest": v1.MissedPolicy.MISSED_POLICY_LATEST,
-    "skip": v1.MissedPolicy.MISSED_POLICY_SKIP,
-    "all": v1.MissedPolicy.MISSED_POLICY_ALL,
-}
+_POLICIES = {"latest": "MISSED_POLICY_LATEST", "skip": "MISSED_POLICY_SKIP", "all": "MISSED_POLICY_ALL"}
 
 
 class ScheduleTiming(TypedDict, total=False):
@@ -36,7 +33,7 @@ class ScheduleTiming(TypedDict, total=False):
     """
 
     cron: str
-    time_zone: str | ZoneInfo
+    time_zone: "str | ZoneInfo"  # noqa: UP037 - without quotes, defining this class would import zoneinfo
     interval: Seconds | None
     start: datetime | None
     missed: Literal["latest", "skip", "all"]
@@ -66,8 +63,8 @@ class AsyncSchedules:
     `RESOURCE_NOT_FOUND`: there is no such schedule.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    def __init__(self, core: _core.Client) -> None:
+        self._core = core
 
     async def put(self, name: str, topic: str, data: object = b"", **settings: Unpack[ScheduleSettings]) -> v1.Schedule:
         """Creates a schedule, or replaces its whole definition. The topic can't change. `data` is as in `Message`.
@@ -93,14 +90,14 @@ class AsyncSchedules:
 
     async def get(self, name: str) -> v1.Schedule:
         """Returns a schedule with its `next_times`, and with its `status` if the partition's leader answers."""
-        return (await self._cluster.call(v1.GetScheduleRequest(name=name), v1.GetScheduleResponse)).schedule
+        return (await call(self._core, v1.GetScheduleRequest(name=name), v1.GetScheduleResponse)).schedule
 
     async def list(self, topic: str = "") -> Sequence[v1.Schedule]:
         """Returns the schedules that the caller may see, by name: those of a topic, or all."""
         schedules: list[v1.Schedule] = []
         request = v1.ListSchedulesRequest(topic=topic, page_size=1_000)
         while True:
-            page = await self._cluster.call(request, v1.ListSchedulesResponse)
+            page = await call(self._core, request, v1.ListSchedulesResponse)
             schedules += page.schedules
             if not page.next_page_token:
                 return schedules
@@ -112,29 +109,42 @@ class AsyncSchedules:
         Those that were already due are dropped, and counted in `status.dropped_total`.
         """
         request = v1.PauseScheduleRequest(name=name)
-        return (await self._cluster.call(request, v1.PauseScheduleResponse)).schedule
+        return (await call(self._core, request, v1.PauseScheduleResponse)).schedule
 
     async def resume(self, name: str) -> v1.Schedule:
         """Ends a pause."""
         request = v1.ResumeScheduleRequest(name=name)
-        return (await self._cluster.call(request, v1.ResumeScheduleResponse)).schedule
+        return (await call(self._core, request, v1.ResumeScheduleResponse)).schedule
 
     async def run(self, name: str) -> str:
         """Publishes the message once more, now, with the caller's permissions. Returns its message id."""
         request = v1.RunScheduleRequest(name=name, request_id=request_id())
-        return (await self._cluster.call(request, v1.RunScheduleResponse)).message_id
+        return (await call(self._core, request, v1.RunScheduleResponse)).message_id
 
     async def delete(self, name: str) -> None:
         """Deletes a schedule. Its published messages stay."""
         try:
-            await self._cluster.call(v1.DeleteScheduleRequest(name=name), v1.DeleteScheduleResponse)
+            await call(self._core, v1.DeleteScheduleRequest(name=name), v1.DeleteScheduleResponse)
         except QuorateError as error:
             # An attempt whose answer was lost may have deleted it.
             if error.reason != "RESOURCE_NOT_FOUND" or not error.maybe_executed:
                 raise
 
     async def _put(self, request: v1.PutScheduleRequest) -> v1.Schedule:
-        return (await self._cluster.call(request, v1.PutScheduleResponse)).schedule
+        return (await call(self._core, request, v1.PutScheduleResponse)).schedule
+
+
+class Schedules(_Wrapper[AsyncSchedules]):
+    __doc__ = AsyncSchedules.__doc__
+    put = _blocking(AsyncSchedules.put)
+    create = _blocking(AsyncSchedules.create)
+    preview = _blocking(AsyncSchedules.preview)
+    get = _blocking(AsyncSchedules.get)
+    list = _blocking(AsyncSchedules.list)
+    pause = _blocking(AsyncSchedules.pause)
+    resume = _blocking(AsyncSchedules.resume)
+    run = _blocking(AsyncSchedules.run)
+    delete = _blocking(AsyncSchedules.delete)
 
 
 def definition(name: str, topic: str, data: object, settings: ScheduleSettings) -> v1.Schedule:
@@ -151,14 +161,16 @@ def definition(name: str, topic: str, data: object, settings: ScheduleSettings) 
         data, attributes=attributes, ordering_key=settings.get("ordering_key", ""), priority=settings.get("priority", 0)
     )
     # With the caller's trace, each put would change the definition, and all occurrences would join that trace.
-    message.attributes = dict(attributes)
+    wire = v1.Message(
+        data=message.data, attributes=attributes, ordering_key=message.ordering_key, priority=message.priority
+    )
     schedule = v1.Schedule(
         name=name,
         topic=topic,
         cron=settings.get("cron", ""),
         time_zone=_zone_name(settings.get("time_zone")),
         interval=duration(interval),
-        message=to_wire(message),
+        message=wire,
         missed=_POLICIES[missed],
         missed_limit=missed_limit or 0,
         paused=settings.get("paused", False),

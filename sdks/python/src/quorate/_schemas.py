@@ -1,15 +1,17 @@
 """Schemas, and the topics that enforce them. Results are the messages of `quorate.v1`."""
 
-import json
 from collections.abc import Sequence
 from typing import Any, Literal, cast
+lazy import json
 
-from google.protobuf.descriptor import FileDescriptor
-from google.protobuf.descriptor_pb2 import FileDescriptorSet
-from google.protobuf.message import Message
+lazy from google.protobuf.descriptor import FileDescriptor
+lazy from google.protobuf.descriptor_pb2 import FileDescriptorSet
+lazy from google.protobuf.message import Message
 
-from . import v1
-from ._cluster import Cluster
+from . import _core
+from ._call import call
+from ._sync import _blocking, _Wrapper
+lazy from . import v1
 
 SchemaType = Literal["avro", "protobuf", "json"]
 """The language of a definition: Avro, Protocol Buffers or JSON Schema."""
@@ -17,33 +19,33 @@ SchemaType = Literal["avro", "protobuf", "json"]
 SchemaCompatibility = Literal["full", "backward", "forward"]
 """Backward: new readers can read old messages. Forward: old readers can read new messages. Full: both."""
 
-_MessageType = type[Message]
+type _MessageType = type[Message]
 # An Avro union is a list.
 _Definition = str | dict[str, Any] | list[Any]
 
 _TYPES = {
-    "avro": v1.SchemaType.SCHEMA_TYPE_AVRO,
-    "protobuf": v1.SchemaType.SCHEMA_TYPE_PROTOCOL_BUFFER,
-    "json": v1.SchemaType.SCHEMA_TYPE_JSON_SCHEMA,
+    "avro": "SCHEMA_TYPE_AVRO",
+    "protobuf": "SCHEMA_TYPE_PROTOCOL_BUFFER",
+    "json": "SCHEMA_TYPE_JSON_SCHEMA",
 }
 _COMPATIBILITIES = {
-    None: v1.SchemaCompatibility.SCHEMA_COMPATIBILITY_UNSPECIFIED,
-    "full": v1.SchemaCompatibility.SCHEMA_COMPATIBILITY_FULL,
-    "backward": v1.SchemaCompatibility.SCHEMA_COMPATIBILITY_BACKWARD,
-    "forward": v1.SchemaCompatibility.SCHEMA_COMPATIBILITY_FORWARD,
+    None: "SCHEMA_COMPATIBILITY_UNSPECIFIED",
+    "full": "SCHEMA_COMPATIBILITY_FULL",
+    "backward": "SCHEMA_COMPATIBILITY_BACKWARD",
+    "forward": "SCHEMA_COMPATIBILITY_FORWARD",
 }
 _ENCODINGS = {
-    None: v1.SchemaEncoding.SCHEMA_ENCODING_UNSPECIFIED,
-    "json": v1.SchemaEncoding.SCHEMA_ENCODING_JSON,
-    "binary": v1.SchemaEncoding.SCHEMA_ENCODING_BINARY,
+    None: "SCHEMA_ENCODING_UNSPECIFIED",
+    "json": "SCHEMA_ENCODING_JSON",
+    "binary": "SCHEMA_ENCODING_BINARY",
 }
 
 
 class AsyncSchemas:
     """Administers schemas. This is `client.schemas`."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    def __init__(self, core: _core.Client) -> None:
+        self._core = core
 
     async def put(
         self,
@@ -72,7 +74,7 @@ class AsyncSchemas:
                 must be empty.
         """
         request = _put_request(name, type, definition, force, compatibility, descriptor_set, message_name, message_type)
-        return await self._cluster.call(request, v1.PutSchemaResponse)
+        return await call(self._core, request, v1.PutSchemaResponse)
 
     async def check(
         self,
@@ -89,18 +91,18 @@ class AsyncSchemas:
         """Raises what `put` would, and returns whether it would change the schema. Changes nothing."""
         request = _put_request(name, type, definition, force, compatibility, descriptor_set, message_name, message_type)
         request.validate_only = True
-        return (await self._cluster.call(request, v1.PutSchemaResponse)).changed
+        return (await call(self._core, request, v1.PutSchemaResponse)).changed
 
     async def get(self, name: str) -> v1.Schema:
         """Returns a schema with its revisions, the oldest first. `RESOURCE_NOT_FOUND`: there is no such schema."""
-        return (await self._cluster.call(v1.GetSchemaRequest(name=name), v1.GetSchemaResponse)).schema
+        return (await call(self._core, v1.GetSchemaRequest(name=name), v1.GetSchemaResponse)).schema
 
     async def list(self) -> Sequence[v1.Schema]:
         """Returns the schemas that the caller may see, without their definitions."""
         schemas: list[v1.Schema] = []
         request = v1.ListSchemasRequest(page_size=1_000)
         while True:
-            page = await self._cluster.call(request, v1.ListSchemasResponse)
+            page = await call(self._core, request, v1.ListSchemasResponse)
             schemas += page.schemas
             if not page.next_page_token:
                 return schemas
@@ -114,7 +116,7 @@ class AsyncSchemas:
         if revision_id == "":
             raise ValueError("revision_id is empty; leave it out to delete the whole schema")
         request = v1.DeleteSchemaRequest(name=name, revision_id=revision_id or "", force=force)
-        await self._cluster.call(request, v1.DeleteSchemaResponse, idempotent=False)
+        await call(self._core, request, v1.DeleteSchemaResponse, idempotent=False)
 
     async def set_for_topic(
         self,
@@ -136,8 +138,18 @@ class AsyncSchemas:
         wire = None
         if schema is not None:
             wire = v1.TopicSchema(name=schema, encoding=_ENCODINGS[encoding], registry_header=registry_header)
-        reply = await self._cluster.call(v1.SetTopicSchemaRequest(topic=topic, schema=wire), v1.SetTopicSchemaResponse)
+        reply = await call(self._core, v1.SetTopicSchemaRequest(topic=topic, schema=wire), v1.SetTopicSchemaResponse)
         return reply.schema if reply.HasField("schema") else None
+
+
+class Schemas(_Wrapper[AsyncSchemas]):
+    __doc__ = AsyncSchemas.__doc__
+    put = _blocking(AsyncSchemas.put)
+    check = _blocking(AsyncSchemas.check)
+    get = _blocking(AsyncSchemas.get)
+    list = _blocking(AsyncSchemas.list)
+    delete = _blocking(AsyncSchemas.delete)
+    set_for_topic = _blocking(AsyncSchemas.set_for_topic)
 
 
 def _put_request(

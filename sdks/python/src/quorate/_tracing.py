@@ -1,24 +1,20 @@
 """OpenTelemetry spans, and the W3C attributes that carry their context, if its API is installed."""
 
+import functools
+import importlib
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from dataclasses import dataclass
 
-try:
-    from opentelemetry import context, trace
-    from opentelemetry.baggage.propagation import W3CBaggagePropagator
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-
-    _ENABLED = True
-except ImportError:
-    _ENABLED = False
+lazy from opentelemetry import context, trace
+lazy from opentelemetry.baggage.propagation import W3CBaggagePropagator
+lazy from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 _NO_SPAN = nullcontext()
 _ATTRIBUTES_MAX = 100
 _VALUE_BYTES_MAX = 1024
 
 
-@dataclass
 class _Settings:
     spans: bool = False
     unsampled: bool = False
@@ -36,14 +32,15 @@ def configure_tracing(*, spans: bool = False, unsampled: bool = False, baggage: 
         unsampled: Messages also carry a context that isn't sampled, so that consumers keep to that decision.
         baggage: Messages carry the current baggage, and handlers run with it. Every reader of a message sees it.
     """
-    if not _ENABLED:
+    if not _is_installed():
         raise ImportError("tracing needs opentelemetry-api: install quorate with the extra `otel`")
     settings.spans, settings.unsampled, settings.baggage = spans, unsampled, baggage
 
 
 def with_trace(attributes: Mapping[str, str]) -> Mapping[str, str]:
     """Adds the current context, unless the attributes have one already or the limits don't allow it."""
-    if not _ENABLED:
+    # A program that hasn't imported OpenTelemetry has no context.
+    if sys.modules.get("opentelemetry.trace") is None:
         return attributes
     is_wanted = settings.unsampled or trace.get_current_span().get_span_context().trace_flags.sampled
     if is_wanted and "traceparent" not in attributes and "tracestate" not in attributes:
@@ -79,7 +76,7 @@ def call_span(operation: str, destination: str) -> AbstractContextManager[object
 def process_span(destination: str, attributes: Mapping[str, str]) -> AbstractContextManager[object]:
     """Enters the span and the baggage with which a message's handler runs."""
     has_span = settings.spans or "traceparent" in attributes
-    if not _ENABLED or not (has_span or settings.baggage):
+    if not (has_span or settings.baggage) or not _is_installed():
         return _NO_SPAN
     with ExitStack() as stack:
         if settings.baggage:
@@ -88,6 +85,15 @@ def process_span(destination: str, attributes: Mapping[str, str]) -> AbstractCon
             parent = TraceContextTextMapPropagator().extract(attributes, context.Context())
             stack.enter_context(trace.use_span(_start("process", destination, parent), end_on_exit=True))
         return stack.pop_all()
+
+
+@functools.cache
+def _is_installed() -> bool:
+    try:
+        importlib.import_module("opentelemetry.trace")
+    except ImportError:
+        return False
+    return True
 
 
 def _start(operation: str, destination: str, parent: context.Context | None) -> trace.Span:
