@@ -13,7 +13,7 @@ pub(crate) enum Failure {
         error: ClientError,
         maybe_executed: bool,
     },
-    /// Becomes a `QuorateError` that the binding has found itself, and that no retry resolves.
+    /// Becomes a `QuorateError` that the binding has found itself.
     Own {
         reason: &'static str,
         message: String,
@@ -39,7 +39,9 @@ impl Failure {
         let class = || py.import("quorate._errors")?.getattr("QuorateError");
         let exception = match self {
             Self::Python(error) => return Ok(error.clone_ref(py)),
-            Self::Own { reason, message, maybe_executed } => class()?.call1((reason, message, maybe_executed))?,
+            Self::Own { reason, message, maybe_executed } => {
+                class()?.call1((reason, message, maybe_executed, reason == "DEADLINE_EXCEEDED"))?
+            }
             Self::Client { error, .. } if *error.cause() == Cause::InvalidSetting => {
                 return Ok(PyValueError::new_err(error.message().to_owned()));
             }

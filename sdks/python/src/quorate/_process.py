@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from . import _core
-from ._errors import logger
+from ._errors import QuorateError, logger
 from ._publisher import AsyncPublisher
 from ._sync import wait
 
@@ -64,7 +64,7 @@ def _flush(publisher: AsyncPublisher, core: _core.Client) -> None:
     was_blocking, core.blocking = core.blocking, True
     try:
         wait(publisher.flush())
-    except Exception as error:
+    except QuorateError as error:
         logger().error("a publisher that wasn't closed has failed to store messages: %s", error)
     finally:
         core.blocking = was_blocking
