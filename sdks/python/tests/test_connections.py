@@ -155,6 +155,21 @@ def test_a_call_that_may_have_been_executed_is_repeated_only_if_it_is_idempotent
             repeated.result()
 
 
+def test_a_panic_of_the_core_is_an_ordinary_exception(jobs: None) -> None:
+    program = """
+        import resource, quorate
+        client, limits = quorate.Client(), resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+        try:
+            client.publish("jobs", b"without file descriptors, the runtime can't start")
+        except Exception as error:
+            print(type(error).__name__)
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+        print(client.publish("jobs", b"later").offset)
+    """
+    assert output_of(program) == "PanicException\n0\n"
+
+
 def test_publishing_imports_no_large_library(jobs: None) -> None:
     program = """
         import sys, quorate

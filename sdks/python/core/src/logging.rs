@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::fmt::{self, Write as _};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use pyo3::prelude::*;
 use tracing::field::{Field, Visit};
@@ -16,6 +17,8 @@ use crate::runtime::{self, PerProcess, locked};
 
 /// Further lines are dropped while a log handler is stuck.
 const QUEUED_LINES_MAX: usize = 10_000;
+/// How long the exit waits for such a handler.
+const EXIT_WAIT: Duration = Duration::from_secs(1);
 /// Python's `logging.WARNING`.
 const WARNING: u8 = 30;
 
@@ -27,6 +30,7 @@ static HAS_LINES: AtomicBool = AtomicBool::new(false);
 struct LineQueue {
     lines: VecDeque<(u8, String)>,
     has_thread: bool,
+    is_exiting: bool,
 }
 
 pub(crate) struct PythonLogger;
@@ -55,7 +59,7 @@ impl Subscriber for PythonLogger {
             queue.lines.push_back((level, line.0));
         }
         HAS_LINES.store(true, Ordering::Release);
-        if !std::mem::replace(&mut queue.has_thread, true) {
+        if !queue.is_exiting && !std::mem::replace(&mut queue.has_thread, true) {
             runtime::handle().spawn_blocking(|| Python::try_attach(deliver_in_background));
         }
     }
@@ -97,8 +101,19 @@ fn deliver_in_background(py: Python<'_>) {
     }
 }
 
+/// Logs the last lines, and ends the background thread. Python aborts if it exits while a thread writes to `stderr`.
+#[pyfunction]
+pub(crate) fn finish_logging(py: Python<'_>) -> PyResult<()> {
+    let queue = QUEUE.get_or_init(Mutex::default);
+    locked(&queue).is_exiting = true;
+    let began = Instant::now();
+    while locked(&queue).has_thread && began.elapsed() < EXIT_WAIT {
+        py.detach(|| std::thread::sleep(Duration::from_millis(1)));
+    }
+    deliver(py)
+}
+
 /// Logs the queued lines.
-#[pyfunction(name = "deliver_log_lines")]
 pub(crate) fn deliver(py: Python<'_>) -> PyResult<()> {
     if !HAS_LINES.load(Ordering::Acquire) || !HAS_LINES.swap(false, Ordering::AcqRel) {
         return Ok(());

@@ -10,9 +10,7 @@ use std::time::SystemTime;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use tokio::runtime::{Builder, Handle};
-use tokio_util::task::TaskTracker;
 
-use crate::call::block_on;
 use crate::error::Failure;
 
 /// The number of forks between the first process and this one.
@@ -107,7 +105,6 @@ pub(crate) struct Runtime {
     tokio: tokio::runtime::Runtime,
     /// A thread shares this lock while it polls a call without the GIL, and a fork excludes all such threads.
     polling: RwLock<()>,
-    awaited_at_exit: TaskTracker,
 }
 
 impl Runtime {
@@ -116,7 +113,7 @@ impl Runtime {
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(1).thread_name("quorate").on_thread_start(seed_random_numbers).enable_all();
         let tokio = builder.build().expect("the process has the threads and file descriptors for a client");
-        Box::leak(Box::new(Self { tokio, polling: RwLock::default(), awaited_at_exit: TaskTracker::new() }))
+        Box::leak(Box::new(Self { tokio, polling: RwLock::default() }))
     }
 
     pub(crate) fn handle(&self) -> &Handle {
@@ -160,25 +157,6 @@ pub(crate) async fn attach_blocking<T: Send + 'static>(
         Ok(None) => Err(Failure::closed("the interpreter is exiting")),
         Err(panic) => Err(PyRuntimeError::new_err(panic.to_string()).into()),
     }
-}
-
-/// Runs `work` in the background. A normal exit of the interpreter waits for it.
-pub(crate) fn spawn_until_exit(work: impl Future<Output = ()> + Send + 'static) {
-    let runtime = current();
-    runtime.awaited_at_exit.spawn_on(work, runtime.handle());
-}
-
-/// Waits for the work of [`spawn_until_exit`].
-#[pyfunction]
-pub(crate) fn finish_background_work(py: Python<'_>) -> PyResult<()> {
-    let Some(runtime) = RUNTIME.get() else { return Ok(()) };
-    let tasks = &runtime.awaited_at_exit;
-    tasks.close();
-    let finished = async move {
-        tasks.wait().await;
-        Ok(())
-    };
-    block_on(py, finished)
 }
 
 /// Keeps the core's threads out of its code, so that a child inherits no held lock. Dropping it resumes them.

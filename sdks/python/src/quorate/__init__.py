@@ -4,48 +4,47 @@ Start with `Client`, which blocks, or with `AsyncClient` for asyncio. Both have 
 `QuorateError`. `quorate.v1` has the messages of the gRPC API, and `quorate.testing` starts throwaway clusters.
 """
 
-from ._admin import (
+from ._blocking import Client
+from ._client import AsyncClient
+from ._credentials import Tls
+from ._envelope import Envelope, Opener, Sealer
+from ._errors import PermanentError, QuorateError
+from ._keyring import Keyring, KeyService, SealingKey, Signer
+from ._message import Blob, Message, MessageOptions, Payload, ReceivedMessage, Start
+from ._publisher import AsyncPublisher, Published, Publisher
+from ._retry import Exponential, Retry
+from ._tracing import configure_tracing
+lazy from . import v1
+lazy from ._admin import (
     AsyncSubscriptions,
     AsyncTopics,
     CircuitBreaker,
     Compaction,
     DeadLetter,
-    Exponential,
     LocalRetention,
     Push,
     Redriven,
     Retention,
-    Retry,
     Subscriptions,
     SubscriptionSettings,
     Topics,
     TopicSettings,
 )
-from ._blobs import AsyncBlobs, Blobs
-from ._blocking import Client
-from ._bus import AsyncBus, Bus
-from ._bus_handler import BusCall, HandlerOptions
-from ._client import AsyncClient
-from ._credentials import Tls
-from ._delivery import AsyncDelivery, Delivery, Settled
-from ._envelope import Envelope, Opener, Sealer
-from ._errors import PermanentError, QuorateError
-from ._keyring import Keyring, KeyService, SealingKey, Signer
-from ._message import Blob, Message, MessageOptions, Payload, ReceivedMessage, Start
-from ._message_status import AsyncMessages, Cancellation, Messages, MessageState, MessageStatus
-from ._publisher import AsyncPublisher, Published, Publisher
-from ._reader import AsyncReader, Reader
-from ._requests import AsyncReplier, Gathered, Replier, Request
-from ._saga import Saga, SagaCall, SagaFailure, SagaState, SagaStatus, Step
-from ._schedules import AsyncSchedules, Schedules, ScheduleSettings, ScheduleTiming
-from ._schemas import AsyncSchemas, SchemaCompatibility, Schemas, SchemaType
-from ._store import AsyncStore, Store
-from ._streams import Aggregate, AsyncStreams, Streams
-from ._subscriber import AsyncSubscriber, Subscriber
-from ._tracing import configure_tracing
-from ._transaction import AsyncTransaction, Committed, Transaction
-from ._watch import AsyncWatch, CaughtUp, Change, Deleted, Entry, Reset, Watch
-lazy from . import v1
+lazy from ._blobs import AsyncBlobs, Blobs
+lazy from ._bus import AsyncBus, Bus
+lazy from ._bus_handler import BusCall, HandlerOptions
+lazy from ._delivery import AsyncDelivery, Delivery, Settled
+lazy from ._message_status import AsyncMessages, Cancellation, Messages, MessageState, MessageStatus
+lazy from ._reader import AsyncReader, Reader
+lazy from ._requests import AsyncReplier, Gathered, Replier, Request
+lazy from ._saga import Saga, SagaCall, SagaFailure, SagaState, SagaStatus, Step
+lazy from ._schedules import AsyncSchedules, Schedules, ScheduleSettings, ScheduleTiming
+lazy from ._schemas import AsyncSchemas, SchemaCompatibility, Schemas, SchemaType
+lazy from ._store import AsyncStore, Store
+lazy from ._streams import Aggregate, AsyncStreams, Streams
+lazy from ._subscriber import AsyncSubscriber, Subscriber
+lazy from ._transaction import AsyncTransaction, Committed, Transaction
+lazy from ._watch import AsyncWatch, CaughtUp, Change, Deleted, Entry, Reset, Watch
 
 __all__ = [
     "Aggregate",

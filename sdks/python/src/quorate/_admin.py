@@ -13,20 +13,13 @@ from . import _core
 from ._call import call, request_id
 from ._errors import QuorateError, check_number, logger
 from ._message import Seconds, Start, duration, position
+from ._retry import Exponential, Retry
 from ._sync import _blocking, _Wrapper
 lazy from . import v1
 
 _FULL_BACKLOG_SECONDS = 1
 # The wait for a node to learn of a resource that another client has just created.
 _LOST_RACE_SECONDS = 0.05
-
-
-@dataclass(frozen=True)
-class Exponential:
-    """A retry policy whose pause doubles from `minimum` to `maximum`, with 20 % jitter."""
-
-    minimum: Seconds
-    maximum: Seconds
 
 
 @dataclass(frozen=True)
@@ -112,10 +105,6 @@ class Redriven:
 
     redriven: int
     unavailable: int
-
-
-Retry = Exponential | Seconds | Sequence[Seconds]
-"""The pauses between attempts: exponential, one fixed pause, or a list whose last pause repeats."""
 
 
 class TopicSettings(TypedDict, total=False):

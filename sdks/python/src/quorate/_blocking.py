@@ -1,25 +1,26 @@
 """The blocking client. Each method takes its signature and its docstring from the asyncio method that it wraps."""
 
 from collections.abc import Callable, Sequence
+from functools import cached_property
 
-from ._admin import Subscriptions, Topics
-from ._blobs import Blobs
-from ._bus import Bus
 from ._client import AsyncClient
 from ._credentials import FilePath, Tls
 from ._envelope import Opener
 from ._keyring import KeyService
-from ._message_status import Messages
 from ._publisher import Publisher
-from ._reader import Reader
-from ._requests import Replier
-from ._schedules import Schedules
-from ._schemas import Schemas
-from ._store import Store
-from ._streams import Streams
-from ._subscriber import Subscriber
 from ._sync import _blocking, _Context, _factory, wait
-from ._transaction import Transaction
+lazy from ._admin import Subscriptions, Topics
+lazy from ._blobs import Blobs
+lazy from ._bus import Bus
+lazy from ._message_status import Messages
+lazy from ._reader import Reader
+lazy from ._requests import Replier
+lazy from ._schedules import Schedules
+lazy from ._schemas import Schemas
+lazy from ._store import Store
+lazy from ._streams import Streams
+lazy from ._subscriber import Subscriber
+lazy from ._transaction import Transaction
 
 
 class Client(_Context[AsyncClient]):
@@ -42,25 +43,44 @@ class Client(_Context[AsyncClient]):
             AsyncClient(servers, key=key, key_file=key_file, tls=tls, timeout=timeout, consumer_name=consumer_name)
         )
         self._inner._core.blocking = True
-        self.topics = Topics(self._inner.topics)
-        self.subscriptions = Subscriptions(self._inner.subscriptions)
-        self.schemas = Schemas(self._inner.schemas)
-        self.schedules = Schedules(self._inner.schedules)
-        self.messages = Messages(self._inner.messages)
-        self.blobs = Blobs(self._inner.blobs)
+
+    @cached_property
+    def topics(self) -> Topics:
+        return Topics(self._inner.topics)
+
+    @cached_property
+    def subscriptions(self) -> Subscriptions:
+        return Subscriptions(self._inner.subscriptions)
+
+    @cached_property
+    def schemas(self) -> Schemas:
+        return Schemas(self._inner.schemas)
+
+    @cached_property
+    def schedules(self) -> Schedules:
+        return Schedules(self._inner.schedules)
+
+    @cached_property
+    def messages(self) -> Messages:
+        return Messages(self._inner.messages)
+
+    @cached_property
+    def blobs(self) -> Blobs:
+        return Blobs(self._inner.blobs)
 
     publish = _blocking(AsyncClient.publish)
     publisher = _factory(AsyncClient.publisher, Publisher)
-    subscriber = _factory(AsyncClient.subscriber, Subscriber)
-    reader = _factory(AsyncClient.reader, Reader)
+    # The lambdas put off the import of each class until its first use.
+    subscriber = _factory(AsyncClient.subscriber, lambda inner: Subscriber(inner))
+    reader = _factory(AsyncClient.reader, lambda inner: Reader(inner))
     request = _blocking(AsyncClient.request)
     gather = _blocking(AsyncClient.gather)
-    replier = _factory(AsyncClient.replier, Replier)
-    transaction = _factory(AsyncClient.transaction, Transaction)
+    replier = _factory(AsyncClient.replier, lambda inner: Replier(inner))
+    transaction = _factory(AsyncClient.transaction, lambda inner: Transaction(inner))
     decide = _blocking(AsyncClient.decide)
-    streams = _factory(AsyncClient.streams, Streams)
-    store = _factory(AsyncClient.store, Store)
-    bus = _factory(AsyncClient.bus, Bus)
+    streams = _factory(AsyncClient.streams, lambda inner: Streams(inner))
+    store = _factory(AsyncClient.store, lambda inner: Store(inner))
+    bus = _factory(AsyncClient.bus, lambda inner: Bus(inner))
     call = _blocking(AsyncClient.call)
     close = _blocking(AsyncClient.close)
 

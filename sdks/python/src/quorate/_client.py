@@ -1,33 +1,35 @@
 """The asyncio client."""
 
-import copy
 import os
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cached_property
 from typing import Self, Unpack
+lazy import copy
 
 lazy from google.protobuf.message import Message as ProtobufMessage
 
 from . import _core, _process
-from ._admin import AsyncSubscriptions, AsyncTopics, Exponential, Retry
-from ._blobs import AsyncBlobs
-from ._bus import AsyncBus
 from ._call import call, request_id
 from ._credentials import FilePath, Tls, check_files
 from ._envelope import Opener, Sealer, as_opener, as_sealer
-from ._errors import check_number, check_range
+from ._errors import check_range
 from ._keyring import KeyService
 from ._message import MessageOptions, Payload, Start
-from ._message_status import AsyncMessages
 from ._publisher import AsyncPublisher, Published
-from ._reader import AsyncReader
-from ._requests import AsyncReplier, Gathered, gather, request
-from ._schedules import AsyncSchedules
-from ._schemas import AsyncSchemas
-from ._store import AsyncStore
-from ._streams import AsyncStreams
-from ._subscriber import AsyncSubscriber
-from ._transaction import AsyncTransaction
+from ._retry import Exponential, Retry
+lazy from ._admin import AsyncSubscriptions, AsyncTopics
+lazy from ._blobs import AsyncBlobs
+lazy from ._bus import AsyncBus
+lazy from ._message_status import AsyncMessages
+lazy from ._reader import AsyncReader
+lazy from ._requests import AsyncReplier, Gathered, gather, request
+lazy from ._schedules import AsyncSchedules
+lazy from ._schemas import AsyncSchemas
+lazy from ._store import AsyncStore
+lazy from ._streams import AsyncStreams
+lazy from ._subscriber import AsyncSubscriber
+lazy from ._transaction import AsyncTransaction
 
 _DEFAULT_RETRY = Exponential(0.1, 60)
 _READING_RPCS = ("Get", "List", "Test", "Plan", "Snapshot", "ReadStream", "WhoAmI", "Trace", "Decode", "Diagnose")
@@ -82,12 +84,30 @@ class AsyncClient:
         self._core = _core.Client(seeds, key, key_file, tls, timeout, consumer_name)
         self._children: weakref.WeakSet[_process.Child] = weakref.WeakSet()
         self._publishers: dict[str, AsyncPublisher] = {}
-        self.topics = AsyncTopics(self._core)
-        self.subscriptions = AsyncSubscriptions(self._core)
-        self.schemas = AsyncSchemas(self._core)
-        self.schedules = AsyncSchedules(self._core)
-        self.messages = AsyncMessages(self._core)
-        self.blobs = AsyncBlobs(self._core)
+
+    @cached_property
+    def topics(self) -> AsyncTopics:
+        return AsyncTopics(self._core)
+
+    @cached_property
+    def subscriptions(self) -> AsyncSubscriptions:
+        return AsyncSubscriptions(self._core)
+
+    @cached_property
+    def schemas(self) -> AsyncSchemas:
+        return AsyncSchemas(self._core)
+
+    @cached_property
+    def schedules(self) -> AsyncSchedules:
+        return AsyncSchedules(self._core)
+
+    @cached_property
+    def messages(self) -> AsyncMessages:
+        return AsyncMessages(self._core)
+
+    @cached_property
+    def blobs(self) -> AsyncBlobs:
+        return AsyncBlobs(self._core)
 
     async def publish(
         self, topic: str, data: object, *, timeout: float | None = None, **options: Unpack[MessageOptions]
@@ -146,12 +166,8 @@ class AsyncClient:
             shutdown_timeout: How long closing waits for running handlers.
             keyring: Opens each message; see `ReceivedMessage.envelope_error`.
         """
-        check_number("extend_for", extend_for)
-        check_number("reconnect_timeout", reconnect_timeout)
-        check_number("shutdown_timeout", shutdown_timeout)
-        limits = (outstanding_messages, outstanding_bytes, extend_for, reconnect_timeout)
-        consumer = Consumer(self._core, subscription, *limits, self._consumer_name)
-        return self._adopt(AsyncSubscriber(consumer, shutdown_timeout, as_opener(keyring)))
+        limits = (outstanding_messages, outstanding_bytes, extend_for, reconnect_timeout, shutdown_timeout)
+        return self._adopt(AsyncSubscriber(self._core, subscription, *limits, as_opener(keyring)))
 
     def reader(
         self,
@@ -181,9 +197,8 @@ class AsyncClient:
             zone: Reads each partition from a replica on a node with this `node.zone`. While there is none, or it
                 fails, is cut off or lags, the reader uses the leader, without a gap or a repeat.
         """
-        check_number("reconnect_timeout", reconnect_timeout)
         settings = (start, positions or {}, partitions, filter, stop_at_end, reconnect_timeout, as_opener(keyring))
-        return self._adopt(AsyncReader(Fetcher(self._core, topic, *settings, zone)))
+        return self._adopt(AsyncReader(self._core, topic, *settings, zone))
 
     async def request(
         self,
@@ -311,7 +326,7 @@ class AsyncClient:
                 for child in select(list(self._children)):
                     try:
                         await child.close()
-                    except Exception as error:
+                    except Exception as error:  # noqa: BLE001 - raised below, once the others are closed
                         errors.append(error)
         finally:
             self._core.close()

@@ -56,8 +56,7 @@ def _finish() -> None:
                 wait(consumer.close())
         for publisher in publishers([child for child, core in children.copy().items() if not core.closed]):
             _flush(publisher, children[publisher])
-        _core.finish_background_work()
-    _core.deliver_log_lines()
+    _core.finish_logging()
 
 
 def _flush(publisher: AsyncPublisher, core: _core.Client) -> None:
