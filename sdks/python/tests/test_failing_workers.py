@@ -8,13 +8,10 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import pairwise
-from typing import Any
 
-import pytest
 from waiting import TIMEOUT, fails, on_event_loop, until
 
 from quorate import AsyncBus, AsyncClient, Client, Exponential, QuorateError, Retry, SagaCall, Step, v1
-from quorate._cluster import Cluster
 
 SECONDS_BY_WORKER = {"good-1": 0.01, "good-2": 0.01, "slow": 0.2, "broken": 0}
 
@@ -122,18 +119,8 @@ def test_a_retry_policy_sets_the_pauses_of_an_action_and_a_compensation(client: 
 
 
 @on_event_loop
-async def test_a_start_updates_the_subscription_of_a_step_only_if_it_lacks_the_policy(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    original, updates = Cluster.call, list[v1.Subscription]()
-
-    async def call(self: Cluster, *arguments: Any, **options: Any) -> Any:
-        response = await original(self, *arguments, **options)
-        if isinstance(response, v1.UpdateSubscriptionResponse):
-            updates.append(response.subscription)
-        return response
-
-    monkeypatch.setattr(Cluster, "call", call)
+async def test_a_start_updates_the_subscription_of_a_step_only_if_it_lacks_the_policy(client: Client) -> None:
+    found: list[v1.Subscription] = []
     policies: list[Retry | None] = [Exponential(1, 2), Exponential(1, 2), None, 0]
     async with AsyncClient() as aio:
         # A policy from the subscription's creation has no effect on the step.
@@ -144,10 +131,10 @@ async def test_a_start_updates_the_subscription_of_a_step_only_if_it_lacks_the_p
             bus = aio.bus("shop", "orders")
             bus.register_action_handler("charge", fail, retry=retry)
             await bus.start()
-    assert [(it.retries_steps, it.retry_policy.WhichOneof("backoff")) for it in updates] == [
-        (True, "exponential"),
-        (True, "immediate"),
-    ]
+            found.append(await aio.subscriptions.get("shop.do.charge"))
+    policy_kinds = [(it.retries_steps, it.retry_policy.WhichOneof("backoff")) for it in found]
+    assert policy_kinds == [(True, "exponential")] * 3 + [(True, "immediate")]
+    assert len({it.etag for it in found}) == 2
 
 
 def test_a_running_handler_restores_its_policy_after_the_topic_was_deleted(client: Client) -> None:

@@ -2,13 +2,12 @@
 
 import asyncio
 from datetime import UTC, datetime, timedelta
-from unittest.mock import AsyncMock
 
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, publish, status, texts, until
 
 from quorate import AsyncClient, BusCall, Cancellation, Client, DeadLetter, MessageStatus, PermanentError
-from quorate._message_status import _OWN_CALLS_MAX
+from quorate.testing import DevCluster
 
 pytestmark = pytest.mark.usefixtures("jobs")
 
@@ -180,31 +179,20 @@ def test_a_prefetched_message_is_returned_after_its_expiry(client: Client) -> No
 
 
 @on_event_loop
-async def test_many_callers_wait_longer_than_the_clients_timeout(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    id = client.publish("jobs", "resize").message_id
-    async with AsyncClient(timeout=TIMEOUT) as aio:
-        # A wait rightly fails if its first answer takes longer than the timeout, as it can on a busy machine. So the
-        # timeout is shortened only once the waits with calls of their own have been answered, and ask again.
-        call = AsyncMock(wraps=aio._cluster.call)
-        monkeypatch.setattr(aio._cluster, "call", call)
-        waits = asyncio.gather(*(aio.messages.wait("workers", id) for _ in range(110)))
-        while sum(it.args[0].wait.seconds > 0 for it in call.call_args_list) < _OWN_CALLS_MAX:
-            assert not waits.done()
-            await asyncio.sleep(0.02)
-
-        aio._cluster.timeout = 0.5
-        call.reset_mock()
-        while call.call_count < _OWN_CALLS_MAX:
-            assert not waits.done()
-            await asyncio.sleep(0.02)
-        # The time for which the node is asked to wait is added to the timeout.
-        assert {it.kwargs["timeout"] - it.args[0].wait.seconds for it in call.call_args_list} == {0.5}
-
-        with client.subscriber("workers") as deliveries:
-            next(deliveries).ack()
-        assert set(await waits) == {MessageStatus("done")}
+async def test_many_waits_outlast_an_outage_and_the_clients_timeout(caplog: pytest.LogCaptureFixture) -> None:
+    with DevCluster(1) as cluster, Client(cluster.servers, timeout=TIMEOUT) as admin:
+        admin.topics.create("jobs")
+        admin.subscriptions.create("workers", "jobs")
+        id = admin.publish("jobs", "resize").message_id
+        async with AsyncClient(cluster.servers, timeout=3) as aio:
+            await aio.topics.get("jobs")
+            # The first 32 waits have calls of their own, and the others share a stream.
+            waits = asyncio.gather(*(aio.messages.wait("workers", id) for _ in range(40)))
+            await asyncio.to_thread(cluster.cli, "dev", "kill", "all")
+            await asyncio.to_thread(until, lambda: "waiting for the cluster" in caplog.text)
+            await asyncio.to_thread(cluster.cli, "dev", "restart", "all")
+            assert await asyncio.to_thread(admin.messages.cancel, "workers", id)
+            assert set(await waits) == {MessageStatus("cancelled")}
 
 
 @on_event_loop

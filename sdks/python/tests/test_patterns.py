@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import os
 from dataclasses import dataclass
 from queue import Queue
 from typing import TYPE_CHECKING
@@ -184,6 +185,35 @@ def test_the_bus_recreates_a_deleted_topic(client: Client) -> None:
         until(lambda: client.subscriptions.list())
         bus.submit_task("mail", 1)
         assert done.get(timeout=TIMEOUT) == 1
+
+
+def test_a_bus_creates_only_the_topics_that_it_uses_also_after_their_deletion(client: Client) -> None:
+    with client.bus("shop", "till") as bus:
+        bus.register_request_handler("price", lambda cents: cents * 2)
+        bus.start()
+        assert bus.send_request("price", 2, timeout=30) == 4
+        assert client.topics.list() == []
+        for number in range(2):
+            bus.publish_event("placed", number)
+            assert sorted(topic.name for topic in client.topics.list()) == ["shop.events", "shop.failed"]
+            assert texts(client, "shop.events") == [str(number)]
+            client.topics.delete("shop.events")
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_starts_the_handlers_of_an_inherited_bus_and_closes_only_its_own(client: Client) -> None:
+    bus = client.bus("shop", "till")
+    bus.register_request_handler("pid", lambda _: os.getpid())
+    with bus:
+        if (child := os.fork()) == 0:
+            try:
+                with bus:
+                    pids = {reply.json() for reply in client.gather("shop.pid", b"null", timeout=30).replies}
+                os._exit(0 if pids == {os.getpid(), os.getppid()} else 2)
+            finally:
+                os._exit(1)
+        assert os.waitpid(child, 0)[1] == 0
+        assert bus.send_request("pid", None, timeout=30) == os.getpid()
 
 
 def test_a_delay_beyond_the_retention_fails_a_transaction_or_an_append(client: Client) -> None:

@@ -9,14 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
 from uuid import uuid4
 
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, until
 
 from quorate import AsyncClient, Client, SagaCall, SagaFailure, Step, v1
-from quorate._cluster import Cluster
 from quorate._message import duration
 
 EXAMPLE = Path(__file__).parents[3] / "docs/examples/order_saga.py"
@@ -117,45 +115,21 @@ def test_waiting_sagas_lose_no_time_and_a_stop_costs_no_attempt(client: Client) 
     assert [starter.get_saga(id).status for id in ids] == ["completed"] * len(ids)
 
 
-def test_a_slow_claim_and_a_hung_thread_are_logged(
-    client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_a_thread_that_outlasts_its_step_is_logged_and_no_attempt_overlaps_with_it(
+    client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    original, finish = Cluster.call, threading.Event()
+    attempts = []
 
-    async def call(self: Cluster, *arguments: Any, **options: Any) -> Any:
-        response = await original(self, *arguments, **options)
-        if isinstance(response, v1.TakeSagaStepResponse) and response.HasField("attempt") and not caplog.text:
-            response.attempt.lease.FromSeconds(0)
-        return response
-
-    monkeypatch.setattr(Cluster, "call", call)
-    bus = client.bus("shop", "orders")
-    bus.register_action_handler("ship", lambda _: finish.wait(TIMEOUT), concurrency=1)
-    with bus:
-        bus.start_saga(bus.create_saga("order", [Step("ship", timeout=0.1)]), "o")
+    def ship(_: object, call: SagaCall) -> str:
+        attempts.append(call.attempt)
         until(lambda: "hangs beyond the step's timeout" in caplog.text)
-        finish.set()
-    assert "o/0/do:ship is returned unhandled" in caplog.text
+        return f"{call.remaining():g} s left"
 
-
-def test_slow_claims_pause_the_worker_and_cost_no_attempt(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    original, claims = Cluster.call, list[float]()
-
-    async def call(self: Cluster, *arguments: Any, **options: Any) -> Any:
-        response = await original(self, *arguments, **options)
-        if isinstance(response, v1.TakeSagaStepResponse) and response.HasField("attempt"):
-            claims.append(time.monotonic())
-            if len(claims) <= 3:
-                response.attempt.lease.FromSeconds(0)
-        return response
-
-    monkeypatch.setattr(Cluster, "call", call)
     bus = client.bus("shop", "orders")
-    bus.register_action_handler("ship", lambda _: None)
+    bus.register_action_handler("ship", ship)
     with bus:
-        assert bus.execute_saga(bus.create_saga("order", [Step("ship", attempts=1)]), "o").status == "completed"
-    # A poll that is under way may bring the step back once.
-    assert claims[3] - claims[0] >= 2
+        ended = bus.execute_saga(bus.create_saga("order", [Step("ship", timeout=1)]), "o", timeout=TIMEOUT)
+    assert (ended.result("ship"), attempts) == ("0 s left", [1])
 
 
 def start_order(client: Client, id: str) -> None:

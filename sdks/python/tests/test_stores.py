@@ -3,13 +3,13 @@
 import asyncio
 import gc
 import itertools
+import os
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
-from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
@@ -17,7 +17,6 @@ from waiting import TIMEOUT, fails, on_event_loop, until
 
 from quorate import (
     AsyncClient,
-    AsyncStore,
     CaughtUp,
     Change,
     Client,
@@ -27,10 +26,8 @@ from quorate import (
     QuorateError,
     Reset,
     Store,
-    _connections,
     v1,
 )
-from quorate._errors import error_for
 from quorate.testing import DevCluster
 from quorate.v1.key_value_pb2_grpc import KeyValueServiceStub
 
@@ -116,27 +113,18 @@ def test_racing_writers_lose_no_increment(store: Store) -> None:
     assert entry(store, "count").json() == 30
 
 
-@on_event_loop
-async def test_a_retry_after_a_lost_response_writes_nothing(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with AsyncClient() as aio:
-        call = aio._cluster.call
+def test_a_retry_after_a_lost_response_writes_nothing(client: Client, store: Store) -> None:
+    put = v1.PutValueRequest(store="settings", key="colour", value=b"red", expected_revision="none", request_id="put")
+    revision = client.call(put, v1.PutValueResponse).revision
+    store.put("colour", "later")
+    assert client.call(put, v1.PutValueResponse).revision == revision
+    assert entry(store, "colour").text == "later"
 
-        async def lose_first_response(request: Any, response_type: Any, **options: Any) -> Any:
-            lost: list[object] = []
-
-            def check(response: object) -> None:
-                if not lost:
-                    lost.append(response)
-                    store.put("colour", "later")
-                    raise error_for("CONNECTION_LOST", "the response was lost")
-
-            return await call(request, response_type, check=check, **options)
-
-        monkeypatch.setattr(aio._cluster, "call", lose_first_response)
-        revision = await aio.store("settings").put("colour", "red", expected="none")
-        assert entry(store, "colour").revision != revision
-        await aio.store("settings").delete("colour")
-        assert entry(store, "colour").text == "later"
+    delete = v1.DeleteValueRequest(store="settings", key="colour", request_id="delete")
+    client.call(delete, v1.DeleteValueResponse)
+    store.put("colour", "last")
+    client.call(delete, v1.DeleteValueResponse)
+    assert entry(store, "colour").text == "last"
 
 
 @on_event_loop
@@ -224,8 +212,9 @@ def test_a_watch_fails_when_its_store_is_deleted(client: Client, store: Store) -
         assert next(watch) == CaughtUp()
         client.topics.delete("settings")
         client.topics.create_store("settings", partitions=3)
-        with fails("TOPIC_NOT_FOUND"):
-            next(watch)
+        for _ in range(2):
+            with fails("TOPIC_NOT_FOUND"):
+                next(watch)
 
 
 @on_event_loop
@@ -233,10 +222,10 @@ async def test_a_watch_ends_when_it_is_dropped_or_its_client_closes(store: Store
     async with AsyncClient() as aio:
         dropped, kept = aio.store("settings").watch(), aio.store("settings").watch()
         assert await anext(dropped) == await anext(kept) == CaughtUp()
-        tasks = dropped._follower._tasks
+        reference = weakref.ref(dropped)
         del dropped
         gc.collect()
-        await tasks.wait()
+        assert reference() is None
         # A cancelled wait loses nothing.
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(anext(kept), 0.05)
@@ -246,27 +235,61 @@ async def test_a_watch_ends_when_it_is_dropped_or_its_client_closes(store: Store
     assert await waiting is None
 
 
-def test_a_watch_that_pauses_beyond_compaction_is_reset(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_connections, "_UNREAD_SECONDS_MAX", 0)
-    client.topics.create_store("settings", compaction=Compaction(tombstone_retention=0))
-    store = client.store("settings")
-    store.put("gone", "1")
-    # The first change stays in the buffer, so the watch closes its stream at the next response.
+def test_a_watch_that_falls_behind_compaction_is_reset() -> None:
+    def has_lost_the_tombstone() -> bool:
+        client.topics.compact("settings")
+        until(lambda: not client.topics.get("settings").partition_status[0].cleanup.requested)
+        return "gone" not in [it.ordering_key for it in client.reader("settings", stop_at_end=True)]
+
+    with DevCluster(1) as cluster, Client(cluster.servers, timeout=TIMEOUT) as client:
+        client.topics.create_store("settings", compaction=Compaction(tombstone_retention=0))
+        store = client.store("settings")
+        store.put("gone", "1")
+        with store.watch(only_new=True, reconnect_timeout=TIMEOUT) as watch:
+            assert next(watch) == CaughtUp()
+            # The watch reconnects only when it is read again.
+            cluster.cli("dev", "kill", "all")
+            cluster.cli("dev", "restart", "all")
+            store.put("kept", "2")
+            store.delete("gone")
+            store.put("last", "3")
+            until(has_lost_the_tombstone)
+            assert Reset() in itertools.islice(watch, 2)
+            assert until_caught_up(watch) == [("kept", "2"), ("last", "3")]
+
+
+def test_unread_watches_free_their_connection_and_miss_no_change(client: Client) -> None:
+    client.topics.create_store("settings")
+    store, keys = client.store("settings"), [str(number) for number in range(20)]
+    for key in keys:
+        store.put(key, bytes(1_000_000))
+    # Together, the watches fill the flow-control window of the connection.
+    watches = [store.watch() for _ in range(5)]
+    for watch in watches:
+        watch.start()
+    for key in keys:
+        assert len(entry(store, key).data) == 1_000_000
+    for watch in watches:
+        assert [it.key for it in itertools.islice(watch, len(keys)) if isinstance(it, Entry)] == keys
+        assert next(watch) == CaughtUp()
+        watch.close()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_can_use_a_store_but_not_its_parents_watch(store: Store) -> None:
     with store.watch() as watch:
-        until(lambda: watch._inner._follower._buffer)
-        store.put("kept", "2")
-        store.delete("gone")
-        store.put("last", "3")
-
-        def has_lost_the_tombstone() -> bool:
-            client.topics.compact("settings")
-            until(lambda: not client.topics.get("settings").partition_status[0].cleanup.requested)
-            return "gone" not in [it.ordering_key for it in client.reader("settings", stop_at_end=True)]
-
-        until(has_lost_the_tombstone)
-        assert plain(next(watch)) == ("gone", "1")
-        assert Deleted("gone") not in list(itertools.takewhile(lambda it: it != Reset(), watch))
-        assert until_caught_up(watch) == [("kept", "2"), ("last", "3")]
+        assert next(watch) == CaughtUp()
+        if (child := os.fork()) == 0:
+            try:
+                with pytest.raises(RuntimeError, match="after a fork"):
+                    next(watch)
+                watch.close()
+                store.put("colour", "red")
+                os._exit(0)
+            finally:
+                os._exit(1)
+        assert os.waitpid(child, 0)[1] == 0
+        assert plain(next(watch)) == ("colour", "red")
 
 
 def test_a_watch_resumes_before_a_removed_tombstone_only_if_it_began_after_the_removal(
@@ -305,35 +328,6 @@ def test_a_watch_resumes_before_a_removed_tombstone_only_if_it_began_after_the_r
     assert watch(after) == (after, ["kept", "last"])
     with pytest.raises(grpc.RpcError, match="compaction has removed tombstones"):
         watch(before)
-
-
-@pytest.mark.parametrize("reason", ["COMPACTED_PAST", "OFFSET_OUT_OF_RANGE"])
-@on_event_loop
-async def test_a_watch_resumes_with_its_positions_and_starts_again_without(reason: str) -> None:
-    def at(*offsets: tuple[int, int], **fields: Any) -> v1.WatchValuesResponse:
-        positions = [v1.WatchPosition(partition=partition, next_offset=offset) for partition, offset in offsets]
-        return v1.WatchValuesResponse(positions=positions, **fields)
-
-    put = [v1.KeyValue(key="a", value=b"1")]
-    calls = [
-        [at((0, 1), (1, 2)), at(caught_up=True), at((1, 3), changes=put), error_for("CONNECTION_LOST", "")],
-        [at((0, 1), (1, 3)), at(caught_up=True), error_for(reason, "")],
-        [error_for(reason, "")],
-        [at((0, 0), (1, 0)), at((1, 3), changes=put), at(caught_up=True), error_for("PERMISSION_DENIED", "")],
-    ]
-    requests = []
-
-    @asynccontextmanager
-    async def stream(request: v1.WatchValuesRequest, *_: object) -> Any:
-        requests.append((request.only_new, [it.next_offset for it in request.positions]))
-        yield AsyncMock(read=AsyncMock(side_effect=calls.pop(0)))
-
-    changes = []
-    with fails("PERMISSION_DENIED"):
-        async for change in AsyncStore(Mock(stream=stream), "settings", lambda it: it).watch(only_new=True):
-            changes.append(plain(change))
-    assert changes == [CaughtUp(), ("a", "1"), Reset(), ("a", "1"), CaughtUp()]
-    assert requests == [(True, []), (True, [1, 3]), (False, []), (False, [])]
 
 
 @on_event_loop

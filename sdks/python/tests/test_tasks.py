@@ -92,7 +92,7 @@ def test_a_handler_sees_the_time_for_which_a_schedule_planned_its_task(client: C
     with bus:
         bus.submit_task("report", None)
         assert calls.get(timeout=TIMEOUT).planned_time is None
-        for text in ("tonight", "2027-03-01T02:00:00"):
+        for text in ("tonight", "2027-03-01T02:00:00", "1969-03-01T02:00:00Z", "+12027-03-01T02:00:00Z"):
             client.publish("shop.tasks", b"null", attributes={"task": "report", "quorate.planned_time": text})
             assert calls.get(timeout=TIMEOUT).planned_time is None
 
@@ -130,7 +130,7 @@ async def test_a_handlers_own_settings_replace_those_of_the_first_sender(client:
                 with fails("REQUEST_FAILED", maybe_executed=True):
                     await bus.send_request("price", 2, timeout=30)
             etags.add(client.subscriptions.get("shop.task.mail").etag)
-    assert failed.attributes["quorate.last_error"] == "TimeoutError: not done within 0.05 s"
+    assert failed.attributes["quorate.last_error"] == "the handler was cancelled after 50ms"
     assert (calls, len(etags)) == ([1, 1, 2, 2], 1)
 
 

@@ -20,6 +20,9 @@ use crate::{Delivery, MessageId, ReceivedMessage};
 /// The attribute in which the broker gives a schedule's message the time of its occurrence, in RFC 3339.
 const PLANNED_TIME_ATTRIBUTE: &str = "quorate.planned_time";
 
+/// The end of the year 9999, in seconds since 1970.
+const PLANNED_SECONDS_MAX: i64 = 253_402_300_799;
+
 /// A type-erased async handler that returns its output or an error text.
 pub(super) type Handler<I, O, E = String> = Arc<dyn Fn(I) -> BoxFuture<'static, Result<O, E>> + Send + Sync>;
 
@@ -179,7 +182,13 @@ pub(super) fn deliver(
 /// Reads the time for which a schedule planned the message. Any publisher can set the attribute, so a value that isn't
 /// a time counts as absent, and doesn't fail the task.
 fn planned_time(message: &ReceivedMessage) -> Option<SystemTime> {
-    let time: prost_types::Timestamp = message.attribute(PLANNED_TIME_ATTRIBUTE)?.parse().ok()?;
+    let text = message.attribute(PLANNED_TIME_ATTRIBUTE)?;
+    // The parser would take a time without an offset for UTC.
+    let has_offset = text.split_once('T')?.1.contains(['Z', '+', '-']);
+    let time: prost_types::Timestamp = text.parse().ok()?;
+    if !has_offset || !(0..=PLANNED_SECONDS_MAX).contains(&time.seconds) {
+        return None;
+    }
     SystemTime::try_from(time).ok()
 }
 

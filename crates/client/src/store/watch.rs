@@ -24,7 +24,7 @@ use crate::routing::Route;
 
 /// How long a call may wait for a slow application in all. An unread call uses up the flow-control window that it
 /// shares with the client's other calls, and after 30 s the node closes the whole connection.
-const UNREAD_MAX: Duration = Duration::from_secs(10);
+const UNREAD_MAX: Duration = Duration::from_secs(1);
 
 /// An item of a [`Watch`]. The changes of one key are in order.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,38 +1,27 @@
-"""The bus: requests, events, tasks and sagas by name, in JSON. docs/clients/bus-protocol.md specifies it."""
+"""The bus: requests, events, tasks and sagas by name, in JSON."""
 
-import asyncio
 import math
-import re
+import os
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any, Self, Unpack, cast
 
-from . import v1
-from ._admin import Retry
-from ._bus_handler import BusHandler, HandlerOptions
-from ._bus_resources import BusResources
-from ._credentials import log
-from ._errors import QuorateError, check_range, error_for
-from ._message import Message, Seconds, duration, seconds
+from . import _core
+from ._bus_handler import BusHandler, HandlerOptions, Kind, backoff_of
+from ._errors import check_range
+from ._handler import Handler
+from ._message import Message, Seconds, seconds
 from ._message_status import Cancellation, MessageStatus
 from ._payload import from_json, to_json
-from ._requests import AsyncReplier
-from ._saga import Saga, SagaState, Step, start_request, state_of
-from ._saga_worker import StepWorker
+from ._retry import Retry
+from ._saga import Saga, SagaState, Step, definition_of, state_of
 from ._schedules import ScheduleSettings, ScheduleTiming, definition
-from ._subscriber import AsyncSubscriber
+from ._signals import stop_on_signal
+from ._sync import _blocking, _Context, _forward, wait
 from ._tracing import call_span, with_trace
-from ._waiting import Backoff, Tasks, is_cancelling, time_limit
+lazy from . import v1
 lazy from ._client import AsyncClient
-
-# Messages prefetched per concurrent handler call. More would withhold work from idle processes.
-_PREFETCH = 4
-_RESTART_SECONDS = 1
-# Calls of `execute_saga` that wait at the broker. Further ones take turns, so that they don't crowd out the workers.
-_WAITING_MAX = 100
-_WAIT_SECONDS = 2
 
 
 class AsyncBus:
@@ -60,20 +49,21 @@ class AsyncBus:
         check_range("start_timeout", start_timeout, 0, math.inf)
         if isinstance(ordered_tasks, str):
             raise TypeError(f"ordered_tasks is {ordered_tasks!r}; it must be a list of names")
-        ordered = set(map(_checked, ordered_tasks))
-        self._client, self._name = client, _checked(name)
-        self._cluster = client._cluster
-        self._concurrency, self._start_timeout, self._shutdown_timeout = concurrency, start_timeout, shutdown_timeout
-        self._handlers: dict[tuple[str, str], BusHandler] = {}
-        settings = (attempts, retry, partitions, ordered)
-        self._resources = BusResources(client, name, _checked(service), self._handlers, *settings)
-        self._started: set[tuple[str, str]] = set()
-        self._consumers: dict[tuple[str, str], AsyncSubscriber | AsyncReplier] = {}
-        self._workers: dict[tuple[str, str], StepWorker] = {}
-        self._taking = Tasks()
-        self._waiting = asyncio.Semaphore(_WAITING_MAX)
-        self._stopping = asyncio.Event()
-        self._tasks, self._starts = Tasks(), Tasks()
+        settings = {
+            "concurrency": concurrency,
+            "attempts": attempts,
+            "retry": backoff_of(retry),
+            "partitions": partitions,
+            "shutdown_timeout": shutdown_timeout,
+            "start_timeout": start_timeout,
+            "publish_timeout": client._publish_timeout,
+            "ordered_tasks": list(ordered_tasks),
+        }
+        self._bus = _core.Bus(client._core, name, service, settings)
+        self._client, self._name, self._concurrency = client, name, concurrency
+        self._handlers: dict[tuple[Kind, str], BusHandler] = {}
+        # By process id, because a forked child has none of its parent's threads.
+        self._started: dict[int, dict[tuple[Kind, str], Handler]] = {}
 
     def register_request_handler(
         self,
@@ -110,7 +100,7 @@ class AsyncBus:
         `retry` sets the pauses between the step's attempts, for all its workers. The handler's start stores it in the
         step's subscription, where a change needs `subscriptions.update`. Without it, the subscription stays as it is.
         """
-        self._register_step("action", name, f"do:{name}", handler, concurrency, retry)
+        self._register_step("action", name, handler, concurrency, retry)
 
     def register_compensate_handler(
         self, name: str, handler: Callable[..., object], *, concurrency: int | None = None, retry: Retry | None = None
@@ -119,7 +109,7 @@ class AsyncBus:
 
         It is called until it succeeds, and also if there is nothing to undo: a failed action may have had no effect.
         """
-        self._register_step("compensation", name, f"undo:{name}", handler, concurrency, retry)
+        self._register_step("compensation", name, handler, concurrency, retry)
 
     async def send_request(
         self, name: str, data: object, *, returns: Any = None, timeout: float = 5, retry_elsewhere: bool = False
@@ -128,9 +118,12 @@ class AsyncBus:
 
         It is executed at most once. With `retry_elsewhere`, a failed request goes once more to another program.
         """
-        full_name = f"{self._name}.{_checked(name)}"
-        reply = await self._client.request(full_name, to_json(data), timeout=timeout, retry_elsewhere=retry_elsewhere)
-        return from_json(reply.data, returns)
+        check_range("timeout", timeout, 0.001, 30)
+        with call_span("send", f"{self._name}.{name}"):
+            reply, _ = await self._bus.request(
+                name, to_json(data), dict(with_trace({})), timeout, bool(retry_elsewhere)
+            )
+        return from_json(reply, returns)
 
     async def publish_event(
         self,
@@ -150,9 +143,9 @@ class AsyncBus:
                 default, the bus stores one event with this id and key, whatever its name.
             timeout: Replaces the client's.
         """
-        attributes = {"event": _checked(name)}
-        message = Message(to_json(data), attributes=attributes, ordering_key=key, deduplication_id=deduplication_id)
-        await self._publish("event", name, message, timeout)
+        with call_span("send", f"{self._name}.events"):
+            message = Message(to_json(data), ordering_key=key, deduplication_id=deduplication_id)
+            await self._bus.publish_event(name, message, _checked(timeout))
 
     async def submit_task(
         self,
@@ -178,16 +171,16 @@ class AsyncBus:
                 then nothing runs. To replace a cancelled task, use a new id.
             timeout: Replaces the client's.
         """
-        message = Message(
-            to_json(data),
-            attributes={"task": _checked(name)},
-            priority=priority,
-            delay=delay,
-            expire=expire,
-            ordering_key=key,
-            deduplication_id=deduplication_id,
-        )
-        return await self._publish("task", name, message, timeout)
+        with call_span("send", f"{self._name}.tasks"):
+            message = Message(
+                to_json(data),
+                priority=priority,
+                delay=delay,
+                expire=expire,
+                ordering_key=key,
+                deduplication_id=deduplication_id,
+            )
+            return await self._bus.submit_task(name, message, _checked(timeout))
 
     async def schedule_task(
         self,
@@ -207,12 +200,11 @@ class AsyncBus:
         """
         if unknown := timing.keys() - ScheduleTiming.__optional_keys__:
             raise TypeError(f"unknown schedule setting {min(unknown)!r}")
-        settings = ScheduleSettings(attributes={"task": _checked(name)}, priority=priority, ordering_key=key)
+        settings = ScheduleSettings(priority=priority, ordering_key=key)
         settings.update(cast(ScheduleSettings, timing))
-        topic = f"{self._name}.tasks"
-        wire = definition(f"{self._name}.schedule.{_checked(schedule)}", topic, to_json(data), settings)
-        async with time_limit(self._cluster.timeout, f"preparing {topic}"):
-            await self._resources.ensure_subscription("task", name)
+        wire = definition("", "", to_json(data), settings)
+        wire.name, wire.topic, attributes = await self._bus.prepare_schedule(schedule, name)
+        wire.message.attributes.update(attributes)
         return await self._client.schedules._put(v1.PutScheduleRequest(schedule=wire))
 
     async def task_status(self, id: str) -> MessageStatus:
@@ -238,113 +230,69 @@ class AsyncBus:
 
         Once `deadline` has passed since the start, no attempt of an action begins, and the saga is compensated.
         """
-        saga = Saga(_checked(name), tuple(steps), deadline)
-        check_range("the number of steps", len(saga.steps), 1, 100)
+        saga = Saga(name, tuple(steps), deadline)
         for step in saga.steps:
-            _checked(step.action)
-            _checked(step.action if step.undo is None else step.undo)
             check_range(f"attempts of {step.action!r}", step.attempts, 1, 2**32 - 1)
             check_range(f"timeout of {step.action!r}", seconds(step.timeout, "timeout"), 0.001, 12 * 3600)
-        for step in saga.steps[:-1]:
-            if step.undo is None:
-                log.warning("step %s of saga %s has no compensation, so nothing undoes it", step.action, name)
+        self._bus.check_saga(definition_of(saga))
         return saga
 
     async def start_saga(self, saga: Saga, id: str, data: object = None) -> None:
         """Starts a saga with an input, unless one with this id exists. It continues even if this program stops."""
-        with call_span("send", f"{self._name}.sagas"):
-            request = start_request(self._name, saga, id, data, with_trace({}))
-            async with time_limit(self._cluster.timeout, f"preparing {self._name}.sagas"):
-                await self._resources.ensure_topic("saga")
-            await self._cluster.call(request, v1.StartSagaResponse)
+        await self._start_saga(saga, id, data, None)
 
     async def execute_saga(
         self, saga: Saga, id: str, data: object = None, *, timeout: float | None = None
     ) -> SagaState:
         """Starts a saga like `start_saga`, and returns its final state. After `TimeoutError`, the saga continues."""
-        async with asyncio.timeout(timeout):
-            await self.start_saga(saga, id, data)
-            while True:
-                try:
-                    if (state := await self._await_saga(id)).status in ("completed", "compensated"):
-                        return state
-                except QuorateError as error:
-                    if not error.retryable:
-                        raise
-                    log.warning("still waiting for saga %s after %s", id, error)
-                    await asyncio.sleep(_RESTART_SECONDS)
+        began = time.monotonic()
+        await self._start_saga(saga, id, data, timeout)
+        remaining = None if timeout is None else timeout - (time.monotonic() - began)
+        return state_of(await self._bus.wait_for_saga(id, remaining))
 
     async def get_saga(self, id: str) -> SagaState:
         """Returns the current state of a saga. `SAGA_NOT_FOUND`: it was never started, or its states were deleted."""
-        request = v1.GetSagaRequest(bus=self._name, id=id)
-        return state_of((await self._cluster.call(request, v1.GetSagaResponse)).saga)
+        return state_of(await self._bus.get_saga(id))
 
     async def list_sagas(
         self, *, since: Seconds | None = None, unfinished: bool = False, stuck: bool = False
     ) -> Sequence[SagaState]:
         """Lists sagas without their inputs and results. With `since`, only those that changed within that time."""
-        request = v1.ListSagasRequest(bus=self._name, unfinished=unfinished, stuck=stuck, page_size=1000)
-        if since is not None:
-            request.changed_since.FromDatetime(
-                datetime.fromtimestamp(max(time.time() - seconds(since, "since"), 0), UTC)
-            )
-        sagas: dict[str, SagaState] = {}
-        while True:
-            page = await self._cluster.call(request, v1.ListSagasResponse)
-            sagas |= {saga.id: state_of(saga) for saga in page.sagas}
-            for warning in page.warnings:
-                log.warning("%s", warning)
-            if not page.next_page_token:
-                return list(sagas.values())
-            request.page_token = page.next_page_token
+        age = None if since is None else seconds(since, "since")
+        return [state_of(saga) for saga in await self._bus.list_sagas(age, bool(unfinished), bool(stuck))]
 
     async def retry_saga(self, seen: SagaState, reason: str) -> SagaState:
         """Retries the current step now. `SAGA_CONFLICT`: the saga has moved on. `SAGA_BUSY`: an attempt is running."""
-        position = seen.details.position
-        request = v1.RetrySagaRequest(bus=self._name, id=seen.id, reason=reason, step=seen.next, position=position)
-        return state_of((await self._cluster.call(request, v1.RetrySagaResponse)).saga)
+        return state_of(await self._bus.intervene(seen.id, seen.next, seen.details.position, reason, skips=False))
 
     async def skip_saga_step(self, seen: SagaState, reason: str) -> SagaState:
         """Skips the current compensation. It fails like `retry_saga`."""
-        position = seen.details.position
-        request = v1.SkipSagaStepRequest(bus=self._name, id=seen.id, reason=reason, step=seen.next, position=position)
-        return state_of((await self._cluster.call(request, v1.SkipSagaStepResponse)).saga)
+        return state_of(await self._bus.intervene(seen.id, seen.next, seen.details.position, reason, skips=True))
 
     async def start(self) -> None:
         """Starts the handlers registered since the last call. When it returns, requests and messages reach them."""
-        starting = self._starts.spawn(self._start_with_retries())
-        try:
-            await starting
-        except asyncio.CancelledError:
-            if is_cancelling() or not self._stopping.is_set():
-                raise
+        started = self._started.setdefault(os.getpid(), {})
+        for key, handler in list(self._handlers.items()):
+            if key not in started:
+                started[key] = handler.start()
+        await self._bus.start()
 
     async def run(self) -> None:
         """Starts the handlers, runs until `stop` or cancellation, and closes the bus."""
         async with self:
-            await self._stopping.wait()
+            await self._bus.stopping()
 
     def stop(self) -> None:
         """Takes no more work, and ends `run`. A handler may call this."""
-        self._stopping.set()
-        self._starts.abort()
-        for consumer in self._consumers.values():
-            consumer.stop()
-        for worker in self._workers.values():
-            worker.stop()
+        self._bus.stop()
 
     async def close(self) -> None:
         """Stops, and waits up to `shutdown_timeout` for running handlers."""
-        if self._cluster.is_inherited():
-            return
-        self.stop()
-        # A consumer has logged its own failure.
-        await asyncio.gather(
-            self._close_workers(), *(it.close() for it in self._consumers.values()), return_exceptions=True
-        )
-        await self._tasks.cancel()
-        for handler in self._handlers.values():
-            handler.close()
+        try:
+            await self._bus.close()
+        finally:
+            for handler in list(self._started.get(os.getpid(), {}).values()):
+                await handler.close()
 
     async def __aenter__(self) -> Self:
         try:
@@ -357,145 +305,57 @@ class AsyncBus:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def _register(self, kind: str, name: str, handler: Callable[..., object], options: HandlerOptions) -> None:
-        if (kind, _checked(name)) in self._handlers:
+    def _register(self, kind: Kind, name: str, handler: Callable[..., object], options: HandlerOptions) -> None:
+        self._bus.check_name(name)
+        if (kind, name) in self._handlers:
             raise ValueError(f"there is a handler for the {kind} {name!r} already")
-        self._handlers[kind, name] = BusHandler(handler, options, self._concurrency, may_take_call=kind != "request")
+        self._handlers[kind, name] = BusHandler(self, kind, name, handler, options)
 
     def _register_step(
-        self,
-        kind: str,
-        name: str,
-        step: str,
-        handler: Callable[..., object],
-        concurrency: int | None,
-        retry: Retry | None,
+        self, kind: Kind, name: str, handler: Callable[..., object], concurrency: int | None, retry: Retry | None
     ) -> None:
-        if (kind, _checked(name)) in self._workers:
-            raise ValueError(f"there is a handler for the {kind} {name!r} already")
-        calls = self._concurrency if concurrency is None else concurrency
-        check_range("concurrency", calls, 1, 10_000)
-        consumer_name = self._client._consumer_name
-        self._workers[kind, name] = StepWorker(self._cluster, self._name, step, handler, calls, retry, consumer_name)
+        options = HandlerOptions(concurrency=concurrency)
+        self._register(kind, name, handler, options if retry is None else {**options, "retry": retry})
 
-    async def _start_with_retries(self) -> None:
-        backoff = Backoff(self._start_timeout, f"bus {self._name}")
-        while True:
-            try:
-                return await self._start_handlers()
-            except QuorateError as error:
-                await backoff.wait(error)
+    async def _start_saga(self, saga: Saga, id: str, data: object, timeout: float | None) -> None:
+        with call_span("send", f"{self._name}.sagas"):
+            attributes = with_trace({})
+            trace = attributes.get("traceparent", ""), attributes.get("tracestate", "")
+            await self._bus.start_saga(definition_of(saga), id, to_json(data).decode(), trace, timeout)
 
-    async def _start_handlers(self) -> None:
-        for key, worker in list(self._workers.items()):
-            await self._resources.ensure_topic("saga")
-            if key not in self._started:
-                await worker.apply_retry_policy()
-            if key not in self._started and not self._stopping.is_set():
-                self._started.add(key)
-                self._taking.spawn(self._take_steps(worker, *key))
-        for kind, name in list(self._handlers):
-            if (kind, name) not in self._started and not self._stopping.is_set():
-                self._started.add((kind, name))
-                try:
-                    await self._open(kind, name)
-                except BaseException:
-                    self._started.remove((kind, name))
-                    raise
-                self._tasks.spawn(self._supervise(kind, name))
 
-    async def _take_steps(self, worker: StepWorker, kind: str, name: str) -> None:
-        """Runs a worker of sagas. After a failure it restarts it, and recreates what was deleted."""
-        is_restart = False
-        while not self._stopping.is_set():
-            try:
-                await self._resources.ensure_topic("saga")
-                if is_restart:
-                    await worker.apply_retry_policy()
-                await worker.run()
-            except Exception as error:  # noqa: BLE001 - no caller would see it
-                is_restart = True
-                log.warning("restarting the handler of %s %s after %s", kind, name, error)
-                if isinstance(error, QuorateError) and error.reason == "TOPIC_NOT_FOUND":
-                    self._resources.forget_topics()
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._stopping.wait(), _RESTART_SECONDS)
+class Bus(_Context[AsyncBus]):
+    __doc__ = AsyncBus.__doc__
+    register_request_handler = _forward(AsyncBus.register_request_handler)
+    register_event_handler = _forward(AsyncBus.register_event_handler)
+    register_task_handler = _forward(AsyncBus.register_task_handler)
+    register_action_handler = _forward(AsyncBus.register_action_handler)
+    register_compensate_handler = _forward(AsyncBus.register_compensate_handler)
+    create_saga = _forward(AsyncBus.create_saga)
+    start_saga = _blocking(AsyncBus.start_saga)
+    execute_saga = _blocking(AsyncBus.execute_saga)
+    get_saga = _blocking(AsyncBus.get_saga)
+    list_sagas = _blocking(AsyncBus.list_sagas)
+    retry_saga = _blocking(AsyncBus.retry_saga)
+    skip_saga_step = _blocking(AsyncBus.skip_saga_step)
+    send_request = _blocking(AsyncBus.send_request)
+    publish_event = _blocking(AsyncBus.publish_event)
+    submit_task = _blocking(AsyncBus.submit_task)
+    schedule_task = _blocking(AsyncBus.schedule_task)
+    task_status = _blocking(AsyncBus.task_status)
+    wait_for_task = _blocking(AsyncBus.wait_for_task)
+    cancel_task = _blocking(AsyncBus.cancel_task)
+    start = _blocking(AsyncBus.start)
+    stop = _forward(AsyncBus.stop)
+    close = _blocking(AsyncBus.close)
 
-    async def _close_workers(self) -> None:
-        until = time.monotonic() + self._shutdown_timeout
-        await self._taking.wait(self._shutdown_timeout)
-        await self._taking.cancel()
-        await asyncio.gather(*(worker.close(max(until - time.monotonic(), 0)) for worker in self._workers.values()))
+    def run(self) -> None:
+        """Starts the handlers, runs until `stop`, Ctrl-C or SIGTERM, and closes the bus."""
+        with stop_on_signal(self.stop):
+            wait(self._inner.run())
 
-    async def _await_saga(self, id: str) -> SagaState:
-        """Waits a while for a saga's end, and returns its current state."""
-        async with self._waiting:
-            request = v1.GetSagaRequest(bus=self._name, id=id, wait=duration(_WAIT_SECONDS))
-            return state_of((await self._cluster.call(request, v1.GetSagaResponse)).saga)
 
-    async def _publish(self, kind: str, name: str, message: Message, timeout: float | None) -> str:
-        self._cluster.refuse_inherited()
-        timeout = self._client._publish_timeout if timeout is None else timeout
+def _checked(timeout: float | None) -> float | None:
+    if timeout is not None:
         check_range("timeout", timeout, 0.001, 86_400)
-        topic, deadline, is_last = f"{self._name}.{kind}s", Backoff(timeout), False
-        while True:
-            try:
-                async with time_limit(deadline.remaining(), f"preparing {topic}"):
-                    if kind == "task":
-                        await self._resources.check_task_subscription(name)
-                    else:
-                        await self._resources.ensure_topic(kind)
-                return (await self._client.publish(topic, message, timeout=max(deadline.remaining(), 0.001))).message_id
-            except QuorateError as error:
-                if is_last or error.reason != "TOPIC_NOT_FOUND" or error.maybe_executed:
-                    raise
-                is_last = True
-                self._resources.forget_topics()
-
-    async def _open(self, kind: str, name: str) -> None:
-        handler = self._handlers[kind, name]
-        consumer: AsyncReplier | AsyncSubscriber
-        if kind == "request":
-            consumer = self._client.replier(f"{self._name}.{name}", shutdown_timeout=self._shutdown_timeout)
-            self._consumers[kind, name] = consumer
-            await consumer.start(handler.answer, handler.limits.concurrency)
-        else:
-            subscription = await self._resources.ensure_subscription(kind, name)
-            if changes := handler.changes_to(subscription, f"{self._name}.failed"):
-                await self._client.subscriptions.update(subscription.name, **changes)
-            consumer = self._client.subscriber(
-                subscription.name,
-                outstanding_messages=_PREFETCH * handler.limits.concurrency,
-                reconnect_timeout=math.inf,
-                shutdown_timeout=self._shutdown_timeout,
-            )
-            self._consumers[kind, name] = consumer
-            await consumer.start()
-        if self._stopping.is_set():
-            await consumer.close()
-
-    async def _supervise(self, kind: str, name: str) -> None:
-        """Runs a handler's consumer. After a failure it restarts it, and recreates what was deleted."""
-        handler, is_open = self._handlers[kind, name], True
-        while not self._stopping.is_set():
-            try:
-                if not is_open:
-                    await self._open(kind, name)
-                consumer = self._consumers[kind, name]
-                if isinstance(consumer, AsyncReplier):
-                    await consumer._wait()
-                else:
-                    await consumer._run(handler.handle, handler.limits)
-            except Exception as error:  # noqa: BLE001 - no caller would see it
-                log.warning("restarting the handler of %s %s after %s", kind, name, error)
-                self._resources.forget_topics()
-            is_open = False
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), _RESTART_SECONDS)
-
-
-def _checked(name: str) -> str:
-    if not re.fullmatch(r"[A-Za-z][A-Za-z0-9._-]{0,248}", name):
-        text = f"{name!r} isn't a letter followed by up to 248 letters, digits, dots, underscores and hyphens"
-        raise error_for("INVALID_NAME", text)
-    return name
+    return timeout

@@ -1,21 +1,27 @@
-"""The handler of a bus's request, event or task: its arguments and its own settings."""
+"""The handler of a bus's request, event, task or saga step: its arguments and its own settings."""
 
-import annotationlib
-import inspect
+import time
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from datetime import datetime
-from typing import Any, TypedDict
+from datetime import datetime, timedelta
+from typing import Any, Literal, TypedDict
+lazy import annotationlib
+lazy import inspect
 
-from . import v1
-from ._admin import DeadLetter, Retry, SubscriptionSettings, retry_policy
-from ._delivery import AsyncDelivery
+from . import _core
 from ._errors import check_range
-from ._handler import Handler, limited
-from ._message import Payload
+from ._handler import Handler, check_limits
+from ._message import seconds
 from ._payload import from_json, to_json
-from ._worker import WorkerLimits
+from ._retry import Exponential, Retry
+from ._saga import SagaCall
+lazy from ._bus import AsyncBus
+
+Kind = Literal["request", "event", "task", "action", "compensation"]
+
+# The spans of handlers are named after these topics, and those of requests after the request.
+_TOPICS = {"event": "events", "task": "tasks", "action": "sagas", "compensation": "sagas"}
 
 
 class HandlerOptions(TypedDict, total=False):
@@ -56,7 +62,7 @@ class BusCall:
     attempt: int
     key: str = ""
     last_error: str = ""
-    _delivery: AsyncDelivery | None = field(default=None, repr=False, compare=False)
+    _delivery: _core.MessageCall | None = field(default=None, repr=False, compare=False)
     planned_time: datetime | None = field(default=None, compare=False, kw_only=True)
 
     @property
@@ -66,74 +72,68 @@ class BusCall:
 
 
 class BusHandler:
+    """A registered function. The JSON of its argument and of its result is converted in its own thread or task."""
+
     def __init__(
-        self, function: Callable[..., object], options: HandlerOptions, concurrency: int, *, may_take_call: bool
+        self, bus: AsyncBus, kind: Kind, name: str, function: Callable[..., object], options: HandlerOptions
     ) -> None:
         if unknown := options.keys() - HandlerOptions.__optional_keys__:
             raise TypeError(f"unknown handler option {min(unknown)!r}")
+        calls = bus._concurrency if (own := options.get("concurrency")) is None else own
+        spare_slots = options.get("spare_slots", 0)
+        check_limits(calls, options.get("timeout"), spare_slots, options.get("isolation_timeout"))
         check_range("attempts", options.get("attempts", 1), 1, 1_000)
-        own = options.get("concurrency")
-        self.options = options
-        self.limits = WorkerLimits(
-            concurrency if own is None else own,
-            options.get("timeout"),
-            options.get("spare_slots", WorkerLimits.spare_slots),
-            options.get("isolation_timeout"),
-        )
-        self._takes_call, self._type = _requires_call(function, may_take_call), payload_type(function)
-        self._handler = Handler(function, self.limits.threads)
+        self._options = {**options, "concurrency": calls}
+        if "retry" in options:
+            self._options["retry"] = backoff_of(options["retry"])
 
-    async def answer(self, request: Payload) -> bytes:
-        return to_json(await limited(self._handler(from_json(request.data, self._type)), self.limits.timeout))
+        # Through this reference, the handler's threads keep a running bus alive until its client closes it.
+        self._owner = bus
+        self._kind, self._name, self._function, self._threads = kind, name, function, calls + spare_slots
+        self._is_step = kind in ("action", "compensation")
+        self._takes_call = _takes_saga_call(function) if self._is_step else _requires_call(function, kind != "request")
+        self._type = payload_type(function)
 
-    async def handle(self, delivery: AsyncDelivery) -> None:
-        arguments = [from_json(delivery.data, self._type)]
-        if self._takes_call:
-            arguments.append(_call_of(delivery))
-        await self._handler(*arguments)
+    def start(self) -> Handler:
+        span_name = f"{self._owner._name}.{_TOPICS.get(self._kind, self._name)}"
 
-    def changes_to(self, subscription: v1.Subscription, failed_topic: str) -> SubscriptionSettings:
-        """Returns only the settings that differ, because an update needs a permission."""
-        changes, policy = SubscriptionSettings(), subscription.dead_letter_policy
-        if "attempts" in self.options and self.options["attempts"] != policy.max_delivery_attempts:
-            changes["dead_letter"] = DeadLetter(policy.topic or failed_topic, self.options["attempts"])
-        if "retry" in self.options and not has_policy(subscription, self.options["retry"]):
-            changes["retry"] = self.options["retry"]
-        return changes
+        def prepare(fields: tuple[bytes, dict[str, str], Any]) -> tuple[str, Mapping[str, str], tuple[object, ...]]:
+            data, attributes, call = fields
+            payload = from_json(data, self._type)
+            if not self._takes_call:
+                return span_name, attributes, (payload,)
+            return span_name, attributes, (payload, _saga_call(*call) if self._is_step else _bus_call(call))
 
-    def close(self) -> None:
-        self._handler.close()
+        core = self._owner._client._core
+        handler = Handler(core, self._function, self._threads, f"{self._kind} {self._name}", prepare, self._encode)
+        self._owner._bus.register(self._kind, self._name, self._options, handler.core)
+        return handler
 
-
-def has_policy(subscription: v1.Subscription, retry: Retry) -> bool:
-    wanted, found = retry_policy(retry), subscription.retry_policy
-    if wanted and wanted.HasField("exponential"):
-        # The broker adds defaults for the other fields.
-        return (wanted.exponential.minimum, wanted.exponential.maximum) == (
-            found.exponential.minimum,
-            found.exponential.maximum,
-        )
-    return wanted == found
+    def _encode(self, result: object) -> object:
+        if self._kind == "request":
+            return to_json(result), {}
+        return to_json(result).decode() if self._kind == "action" else ""
 
 
-def _call_of(delivery: AsyncDelivery) -> BusCall:
-    return BusCall(
-        delivery.message_id,
-        delivery.attempt,
-        delivery.ordering_key,
-        delivery.last_error,
-        delivery,
-        planned_time=_planned_time(delivery),
-    )
+def backoff_of(retry: Retry) -> Exponential | float | list[float]:
+    """Converts the times of a retry policy to seconds."""
+    if isinstance(retry, Exponential):
+        return Exponential(seconds(retry.minimum, "retry.minimum"), seconds(retry.maximum, "retry.maximum"))
+    if isinstance(retry, int | float | timedelta):
+        return seconds(retry)
+    if isinstance(retry, str | Mapping) or not isinstance(retry, Iterable):
+        wanted = "a pause in seconds, a timedelta, a list of pauses, or quorate.Exponential(minimum, maximum)"
+        raise TypeError(f"retry is {retry!r:.80}; it must be {wanted}")
+    return [seconds(pause, "a pause of retry") for pause in retry]
 
 
-def _planned_time(message: Payload) -> datetime | None:
-    """Any publisher can set the attribute, so a value that isn't a time with an offset counts as absent."""
-    try:
-        time = datetime.fromisoformat(message.attributes["quorate.planned_time"])
-    except KeyError, ValueError:
-        return None
-    return time if time.tzinfo else None
+def _bus_call(call: _core.MessageCall) -> BusCall:
+    message_id, attempt, key, last_error, planned_time = call.fields()
+    return BusCall(message_id, attempt, key, last_error, call, planned_time=planned_time)
+
+
+def _saga_call(saga_id: str, key: str, attempt: int, results: Mapping[str, str], remaining: float) -> SagaCall:
+    return SagaCall(saga_id, key, attempt, results, time.monotonic() + remaining)
 
 
 def signature_of(handler: Callable[..., object]) -> inspect.Signature:
@@ -153,6 +153,21 @@ def _requires_call(function: Callable[..., object], is_allowed: bool) -> bool:
         signature_of(function).bind(None, None)
         return True
     return False
+
+
+def _takes_saga_call(function: Callable[..., object]) -> bool:
+    """Returns true if the handler has a second required parameter, or one that is named `call`."""
+    try:
+        signature = signature_of(function)
+    except ValueError:  # Some built-in functions have no signature.
+        return False
+    second = list(signature.parameters.values())[1:2]
+    takes_call = any(
+        it.kind in (it.POSITIONAL_ONLY, it.POSITIONAL_OR_KEYWORD) and (it.default is it.empty or it.name == "call")
+        for it in second
+    )
+    signature.bind(*[None] * (2 if takes_call else 1))
+    return takes_call
 
 
 def payload_type(handler: Callable[..., object]) -> Any:

@@ -1,25 +1,18 @@
 """Request-reply messaging. Nothing is stored."""
 
-import asyncio
-import math
+import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
 
-from . import v1
-from ._cluster import Cluster
-from ._connections import read, write
-from ._consumer_name import consumer_name_or_default
-from ._credentials import log
-from ._errors import QuorateError, check_range, describe
+from . import _core
+from ._errors import check_number, check_range
 from ._handler import Handler
-from ._message import Message, Payload, as_message
-from ._tracing import process_span
-from ._waiting import Backoff, Tasks, is_cancelling
+from ._message import Message, Payload
+from ._payload import to_bytes
+from ._signals import stop_on_signal
+from ._sync import _blocking, _forward, _Wrapper, wait
+from ._tracing import call_span, with_trace
 
-_REPLY_BYTES_MAX = 1 << 20
-_ERROR_BYTES_MAX = 1024
-_REFUSAL_SECONDS = 5
 _RECONNECT_SECONDS = 60
 
 
@@ -40,24 +33,35 @@ class Gathered:
     unanswered: int
 
 
+async def request(
+    core: _core.Client, name: str, data: object, attributes: Mapping[str, str] | None, timeout: float, retries: bool
+) -> Payload:
+    check_range("timeout", timeout, 0.001, 30)
+    with call_span("send", name):
+        traced = dict(with_trace(attributes or {}))
+        return Payload(*await _core.request(core, name, to_bytes(data), traced, timeout, bool(retries)))
+
+
+async def gather(
+    core: _core.Client, name: str, data: object, attributes: Mapping[str, str] | None, max_replies: int, timeout: float
+) -> Gathered:
+    check_range("timeout", timeout, 0.001, 30)
+    check_range("max_replies", max_replies, 0, 2**32 - 1)
+    with call_span("send", name):
+        traced = dict(with_trace(attributes or {}))
+        replies, errors, unanswered = await _core.gather(core, name, to_bytes(data), traced, timeout, max_replies)
+    return Gathered([Payload(*reply) for reply in replies], errors, unanswered)
+
+
 class AsyncReplier:
     """Answers the requests of one name. Each request goes to one of the name's repliers. From `client.replier`."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        name: str,
-        reconnect_timeout: float | None,
-        shutdown_timeout: float,
-        consumer_name: str | None = None,
-    ) -> None:
-        self._cluster, self._name, self._consumer_name = cluster, name, consumer_name
+    def __init__(self, core: _core.Client, name: str, reconnect_timeout: float | None, shutdown_timeout: float) -> None:
+        check_number("shutdown_timeout", shutdown_timeout)
+        self._core, self._name, self._replier = core, name, _core.Replier(core, name)
         self._reconnect_timeout, self._shutdown_timeout = reconnect_timeout, shutdown_timeout
-        self._ready, self._stopping = asyncio.Event(), asyncio.Event()
-        self._serving: asyncio.Task[None] | None = None
-        self._handlers = Tasks()
-        self._is_connected = False
-        self._unreported: Exception | None = None
+        # By process id, because a forked child has none of its parent's threads.
+        self._handlers: dict[int, Handler] = {}
 
     async def start(self, handler: Callable[[Request], object], concurrency: int = 16) -> None:
         """Answers requests in the background, and returns once they can arrive.
@@ -65,123 +69,59 @@ class AsyncReplier:
         The handler returns the reply: data, a `Message` with attributes, or `None` for no data. The sender gets an
         exception as `REQUEST_FAILED`. A handler that isn't a coroutine function runs in a thread.
         """
-        await self._start(handler, concurrency, math.inf)
+        await self._start(handler, concurrency, waits_later=self._reconnect_timeout is None)
 
     async def run(self, handler: Callable[[Request], object], concurrency: int = 16) -> None:
         """Like `start`, but returns only after `stop` or cancellation, and closes the replier."""
         try:
-            await self._start(handler, concurrency, _RECONNECT_SECONDS)
-            await self._wait()
+            await self._start(handler, concurrency, waits_later=False)
+            await self._replier.stopping()
         finally:
             await self.close()
 
     def stop(self) -> None:
         """Takes no more requests, and ends `run`. A handler may call this."""
-        self._stopping.set()
-        self._ready.set()
+        self._replier.stop()
 
     async def close(self) -> None:
         """Stops, and waits up to `shutdown_timeout` for running handlers. Raises the error that has ended it early."""
-        if self._cluster.is_inherited():
-            return
-        self.stop()
-        if self._serving:
-            if self._is_connected:
-                await asyncio.wait([self._serving], timeout=self._shutdown_timeout)
-            else:
-                await self._handlers.wait(self._shutdown_timeout)
-            self._serving.cancel()
-            await asyncio.wait([self._serving])
-        self._raise_unreported()
+        try:
+            await self._replier.close(self._shutdown_timeout)
+        finally:
+            if handler := self._handlers.get(os.getpid()):
+                await handler.close()
 
-    async def _start(self, handler: Callable[[Request], object], concurrency: int, default_timeout: float) -> None:
+    async def _start(self, function: Callable[[Request], object], concurrency: int, *, waits_later: bool) -> None:
         check_range("concurrency", concurrency, 1, 10_000)
-        if self._serving:
+        if os.getpid() in self._handlers:
             raise RuntimeError("the replier was already started")
-        given = self._reconnect_timeout
-        backoff = Backoff(_RECONNECT_SECONDS if given is None else given, f"replier of {self._name}")
-        self._serving = asyncio.create_task(self._serve(Handler(handler, concurrency), concurrency, backoff))
-        self._serving.add_done_callback(lambda _: self._ready.set())
-        await self._ready.wait()
-        self._raise_unreported()
-        if given is None:
-            backoff.timeout = default_timeout
-            backoff.reset()
-
-    async def _wait(self) -> None:
-        """Waits for `stop`, or raises the error that ends the replier."""
-        await self._stopping.wait()
-        self._raise_unreported()
-
-    def _raise_unreported(self) -> None:
-        error, self._unreported = self._unreported, None
-        if error:
-            raise error
-
-    async def _serve(self, handler: Handler, concurrency: int, backoff: Backoff) -> None:
-        opening = v1.ReplyRequest(open=v1.ReplyRequest.Open(name=self._name, concurrency=concurrency))
-        opening.open.consumer_name = consumer_name_or_default(self._consumer_name)
+        handler = Handler(self._core, function, concurrency, f"request {self._name}", self._prepare, _encode)
+        self._handlers[os.getpid()] = handler
+        patience = _RECONNECT_SECONDS if self._reconnect_timeout is None else self._reconnect_timeout
         try:
-            while not self._stopping.is_set():
-                try:
-                    async with self._cluster.stream(opening, v1.ReplyResponse, backoff) as call:
-                        await self._receive(call, handler, backoff)
-                except QuorateError as error:
-                    if not self._stopping.is_set():
-                        await backoff.wait(error)
-            await self._handlers.wait()
-        except Exception as error:  # noqa: BLE001 - `start`, `run` or `close` raises it
-            self._unreported = error
-            if self._ready.is_set():
-                log.error("replier of %s has stopped: %s", self._name, error)
-        finally:
-            await self._handlers.cancel()
-            handler.close()
-            self._stopping.set()
+            await self._replier.start(handler.core, concurrency, patience, waits_later)
+        except BaseException:
+            self.stop()
+            await handler.close()
+            raise
 
-    async def _receive(self, call: Any, handler: Handler, backoff: Backoff) -> None:
-        # gRPC allows one write at a time.
-        writing = asyncio.Lock()
+    def _prepare(self, fields: tuple[bytes, dict[str, str], float]) -> tuple[str, Mapping[str, str], tuple[Request]]:
+        return self._name, fields[1], (Request(*fields),)
 
-        async def send(request: v1.ReplyRequest) -> None:
-            async with writing:
-                await write(call, request)
 
-        async def answer(wire: v1.ReplyResponse) -> None:
-            await send(v1.ReplyRequest(answer=await self._answer(handler, wire)))
+class Replier(_Wrapper[AsyncReplier]):
+    __doc__ = AsyncReplier.__doc__
+    start = _blocking(AsyncReplier.start)
+    stop = _forward(AsyncReplier.stop)
+    close = _blocking(AsyncReplier.close)
 
-        async def close_when_stopping() -> None:
-            await self._stopping.wait()
-            await send(v1.ReplyRequest(close=v1.ReplyRequest.Close()))
+    def run(self, handler: Callable[[Request], object], concurrency: int = 16) -> None:
+        """Like `start`, but returns only after `stop`, Ctrl-C or SIGTERM, and closes the replier."""
+        with stop_on_signal(self.stop):
+            wait(self._inner.run(handler, concurrency))
 
-        closer = self._handlers.spawn(close_when_stopping())
-        ready, self._is_connected = None, True
-        try:
-            # The node sends headers once the replier is registered. Without any, either a refusal follows or a proxy
-            # has removed them.
-            delay = 0 if len(await call.initial_metadata()) else _REFUSAL_SECONDS
-            ready = asyncio.get_running_loop().call_later(delay, self._ready.set)
-            while True:
-                self._handlers.spawn(answer(await read(call)))
-                backoff.reset()
-        finally:
-            self._is_connected = False
-            closer.cancel()
-            if ready:
-                ready.cancel()
 
-    async def _answer(self, handler: Handler, wire: v1.ReplyResponse) -> v1.ReplyRequest.Answer:
-        try:
-            with process_span(self._name, wire.attributes):
-                result = await handler(Request(wire.data, wire.attributes, wire.timeout_ms / 1000))
-            reply: Message = as_message(b"" if result is None else result, {})
-            answer = v1.ReplyRequest.Answer(number=wire.number, data=reply.data, attributes=reply.attributes)
-            # The node would end the stream, and so fail all other requests on it.
-            if answer.ByteSize() > _REPLY_BYTES_MAX:
-                raise ValueError(f"the reply has {answer.ByteSize()} bytes; the limit is {_REPLY_BYTES_MAX}")
-        except (Exception, asyncio.CancelledError) as error:
-            if is_cancelling():
-                raise
-            log.warning("handler of request %s failed", self._name, exc_info=True)
-            return v1.ReplyRequest.Answer(number=wire.number, error=describe(error, _ERROR_BYTES_MAX))
-        return answer
+def _encode(reply: object) -> tuple[bytes, dict[str, str]]:
+    if isinstance(reply, Message):
+        return reply.data, dict(reply.attributes)
+    return b"" if reply is None else to_bytes(reply), {}

@@ -4,20 +4,14 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import UTC, datetime
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
-from . import v1
-from ._message import Seconds, duration
-from ._payload import from_json, to_json
+from . import _core
+from ._message import Seconds, seconds
+from ._payload import from_json
+lazy from . import v1
 
 SagaStatus = Literal["running", "compensating", "completed", "compensated"]
-
-_STATUSES: dict[int, SagaStatus] = {
-    v1.SagaStatus.SAGA_STATUS_RUNNING: "running",
-    v1.SagaStatus.SAGA_STATUS_COMPENSATING: "compensating",
-    v1.SagaStatus.SAGA_STATUS_COMPLETED: "completed",
-    v1.SagaStatus.SAGA_STATUS_COMPENSATED: "compensated",
-}
 
 
 @dataclass(frozen=True)
@@ -48,21 +42,9 @@ class Saga:
     deadline: Seconds | None
 
 
-def start_request(bus: str, saga: Saga, id: str, data: object, trace: Mapping[str, str]) -> v1.StartSagaRequest:
-    steps = [
-        v1.SagaStep(action=it.action, compensation=it.undo or "", attempts=it.attempts, timeout=duration(it.timeout))
-        for it in saga.steps
-    ]
-    return v1.StartSagaRequest(
-        bus=bus,
-        id=id,
-        name=saga.name,
-        steps=steps,
-        input=to_json(data).decode(),
-        deadline=duration(saga.deadline, "deadline"),
-        traceparent=trace.get("traceparent", ""),
-        tracestate=trace.get("tracestate", ""),
-    )
+def definition_of(saga: Saga) -> _core.SagaDefinition:
+    steps = [(step.action, step.undo, step.attempts, seconds(step.timeout, "timeout")) for step in saga.steps]
+    return saga.name, steps, None if saga.deadline is None else seconds(saga.deadline, "deadline")
 
 
 @dataclass(frozen=True)
@@ -128,7 +110,7 @@ class SagaState:
     last_error: str
     failure: SagaFailure | None
     changed: datetime
-    details: v1.Saga = field(repr=False, compare=False)
+    details: "v1.Saga" = field(repr=False, compare=False)  # noqa: UP037 - keeps protobuf's import lazy
 
     def input(self, returns: Any = None) -> Any:
         """Returns the input, converted to the type `returns`. A saga from `list_sagas` has none."""
@@ -139,7 +121,9 @@ class SagaState:
         return _result(self.details.results, action, returns)
 
 
-def state_of(wire: v1.Saga) -> SagaState:
+def state_of(encoded: bytes) -> SagaState:
+    wire = v1.Saga.FromString(encoded)
     failure = SagaFailure(wire.failure.action, wire.failure.error) if wire.HasField("failure") else None
-    status, changed = _STATUSES[wire.status], wire.change_time.ToDatetime(UTC)
+    status = cast("SagaStatus", v1.SagaStatus.Name(wire.status).removeprefix("SAGA_STATUS_").lower())
+    changed = wire.change_time.ToDatetime(UTC)
     return SagaState(wire.id, wire.name, status, wire.next, wire.stuck, wire.last_error, failure, changed, wire)
