@@ -92,7 +92,7 @@ def test_ctrl_c_interrupts_a_blocking_call(silent: socket.socket) -> None:
 @on_event_loop
 async def test_a_cancelled_call_is_not_sent_later(client: Client) -> None:
     has_key = threading.Event()
-    async with AsyncClient(key=lambda: has_key.wait(TIMEOUT) and "qk_late" or "") as aio:
+    async with AsyncClient(key=lambda: "qk_late" if has_key.wait(TIMEOUT) else "") as aio:
         creation = asyncio.create_task(aio.topics.create("cancelled"))
         await asyncio.sleep(0)
         creation.cancel()
@@ -137,10 +137,15 @@ def test_the_lines_of_the_core_reach_the_logger_while_no_call_is_made(
 
 
 def test_a_call_that_may_have_been_executed_is_repeated_only_if_it_is_idempotent() -> None:
+    started, finish = threading.Semaphore(0), threading.Event()
+
+    def hang(_: object) -> None:
+        started.release()
+        finish.wait(TIMEOUT)
+
     with DevCluster() as cluster, Client(cluster.servers, timeout=TIMEOUT) as client, ThreadPoolExecutor(2) as threads:
-        started, finish = threading.Semaphore(0), threading.Event()
         replier = client.replier("price", shutdown_timeout=0)
-        replier.start(lambda _: (started.release(), finish.wait(TIMEOUT)))
+        replier.start(hang)
         request = v1.SendRequestRequest(name="price")
         once = threads.submit(client.call, request, v1.SendRequestResponse)
         repeated = threads.submit(client.call, request, v1.SendRequestResponse, idempotent=True)

@@ -10,7 +10,7 @@ lazy from google.protobuf.field_mask_pb2 import FieldMask
 lazy from google.protobuf.message import Message
 
 from . import _core
-from ._call import call, request_id
+from ._call import all_pages, call, request_id
 from ._errors import QuorateError, check_number, logger
 from ._message import Seconds, Start, duration, position
 from ._retry import Exponential, Retry
@@ -233,14 +233,8 @@ class AsyncTopics:
 
     async def list(self) -> Sequence[v1.Topic]:
         """Returns all topics."""
-        topics: list[v1.Topic] = []
-        request = v1.ListTopicsRequest(page_size=1_000)
-        while True:
-            page = await call(self._core, request, v1.ListTopicsResponse)
-            topics += page.topics
-            if not page.next_page_token:
-                return topics
-            request.page_token = page.next_page_token
+        pages = await all_pages(self._core, v1.ListTopicsRequest(), v1.ListTopicsResponse)
+        return [item for page in pages for item in page.topics]
 
     async def update(self, name: str, **settings: Unpack[TopicSettings]) -> v1.Topic:
         """Changes the given settings."""
@@ -316,14 +310,8 @@ class AsyncSubscriptions:
 
     async def list(self, topic: str = "") -> Sequence[v1.Subscription]:
         """Returns the subscriptions of a topic, or all."""
-        subscriptions: list[v1.Subscription] = []
-        request = v1.ListSubscriptionsRequest(topic=topic, page_size=1_000)
-        while True:
-            page = await call(self._core, request, v1.ListSubscriptionsResponse)
-            subscriptions += page.subscriptions
-            if not page.next_page_token:
-                return subscriptions
-            request.page_token = page.next_page_token
+        pages = await all_pages(self._core, v1.ListSubscriptionsRequest(topic=topic), v1.ListSubscriptionsResponse)
+        return [item for page in pages for item in page.subscriptions]
 
     async def update(self, name: str, **settings: Unpack[SubscriptionSettings]) -> v1.Subscription:
         """Changes the given settings."""

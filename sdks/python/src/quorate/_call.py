@@ -1,6 +1,7 @@
 """The generic call, on which administration is built."""
 
 import os
+from typing import Any
 
 lazy from google.protobuf.message import Message
 
@@ -12,6 +13,15 @@ async def call[M: Message](
 ) -> M:
     """Makes a unary call. An attempt that may have been executed is repeated only if the call is `idempotent`."""
     return response_type.FromString(await core.call(_path(request), request.SerializeToString(), idempotent))
+
+
+async def all_pages[M: Message](core: _core.Client, request: Any, response_type: type[M]) -> list[M]:
+    pages: list[Any] = []
+    request.page_size = 1_000
+    while not pages or request.page_token:
+        pages.append(await call(core, request, response_type))
+        request.page_token = pages[-1].next_page_token
+    return pages
 
 
 def request_id() -> str:

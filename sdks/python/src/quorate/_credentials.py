@@ -1,6 +1,5 @@
-"""TLS settings, and the files that hold credentials."""
+"""TLS settings."""
 
-import codecs
 import os
 from dataclasses import dataclass
 
@@ -31,10 +30,3 @@ def check_files(tls: Tls) -> None:
     for file in (tls.ca_file, tls.cert_file, tls.cert_key_file):
         if file is not None:
             os.stat(file)
-
-
-def read_text(file: FilePath) -> str:
-    """Reads a file in UTF-8 or in UTF-16, which PowerShell's redirection writes."""
-    with open(file, "rb") as opened:
-        data = opened.read()
-    return data.decode("utf-16" if data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) else "utf-8-sig")

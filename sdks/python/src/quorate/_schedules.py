@@ -2,11 +2,11 @@
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Literal, TypedDict, Unpack
+from typing import Any, Literal, TypedDict, Unpack
 lazy from zoneinfo import ZoneInfo
 
 from . import _core
-from ._call import call, request_id
+from ._call import all_pages, call, request_id
 from ._errors import QuorateError, check_range
 from ._message import Message, Seconds, duration, seconds
 from ._sync import _blocking, _Wrapper
@@ -14,7 +14,7 @@ lazy from . import v1
 
 _INTERVAL_SECONDS_MAX = 366 * 24 * 3600
 _MISSED_LIMIT_MAX = 100
-_POLICIES = {"latest": "MISSED_POLICY_LATEST", "skip": "MISSED_POLICY_SKIP", "all": "MISSED_POLICY_ALL"}
+_POLICIES: dict[str, Any] = {"latest": "MISSED_POLICY_LATEST", "skip": "MISSED_POLICY_SKIP", "all": "MISSED_POLICY_ALL"}
 
 
 class ScheduleTiming(TypedDict, total=False):
@@ -94,14 +94,8 @@ class AsyncSchedules:
 
     async def list(self, topic: str = "") -> Sequence[v1.Schedule]:
         """Returns the schedules that the caller may see, by name: those of a topic, or all."""
-        schedules: list[v1.Schedule] = []
-        request = v1.ListSchedulesRequest(topic=topic, page_size=1_000)
-        while True:
-            page = await call(self._core, request, v1.ListSchedulesResponse)
-            schedules += page.schedules
-            if not page.next_page_token:
-                return schedules
-            request.page_token = page.next_page_token
+        pages = await all_pages(self._core, v1.ListSchedulesRequest(topic=topic), v1.ListSchedulesResponse)
+        return [item for page in pages for item in page.schedules]
 
     async def pause(self, name: str) -> v1.Schedule:
         """Stops publishing until `resume`. The occurrences during a pause are neither published nor counted.

@@ -9,7 +9,7 @@ lazy from google.protobuf.descriptor_pb2 import FileDescriptorSet
 lazy from google.protobuf.message import Message
 
 from . import _core
-from ._call import call
+from ._call import all_pages, call
 from ._sync import _blocking, _Wrapper
 lazy from . import v1
 
@@ -23,18 +23,18 @@ type _MessageType = type[Message]
 # An Avro union is a list.
 _Definition = str | dict[str, Any] | list[Any]
 
-_TYPES = {
+_TYPES: dict[Any, Any] = {
     "avro": "SCHEMA_TYPE_AVRO",
     "protobuf": "SCHEMA_TYPE_PROTOCOL_BUFFER",
     "json": "SCHEMA_TYPE_JSON_SCHEMA",
 }
-_COMPATIBILITIES = {
+_COMPATIBILITIES: dict[Any, Any] = {
     None: "SCHEMA_COMPATIBILITY_UNSPECIFIED",
     "full": "SCHEMA_COMPATIBILITY_FULL",
     "backward": "SCHEMA_COMPATIBILITY_BACKWARD",
     "forward": "SCHEMA_COMPATIBILITY_FORWARD",
 }
-_ENCODINGS = {
+_ENCODINGS: dict[Any, Any] = {
     None: "SCHEMA_ENCODING_UNSPECIFIED",
     "json": "SCHEMA_ENCODING_JSON",
     "binary": "SCHEMA_ENCODING_BINARY",
@@ -99,14 +99,8 @@ class AsyncSchemas:
 
     async def list(self) -> Sequence[v1.Schema]:
         """Returns the schemas that the caller may see, without their definitions."""
-        schemas: list[v1.Schema] = []
-        request = v1.ListSchemasRequest(page_size=1_000)
-        while True:
-            page = await call(self._core, request, v1.ListSchemasResponse)
-            schemas += page.schemas
-            if not page.next_page_token:
-                return schemas
-            request.page_token = page.next_page_token
+        pages = await all_pages(self._core, v1.ListSchemasRequest(), v1.ListSchemasResponse)
+        return [item for page in pages for item in page.schemas]
 
     async def delete(self, name: str, *, revision_id: str | None = None, force: bool = False) -> None:
         """Deletes a schema, or one of its revisions. `RESOURCE_UNUSABLE`: a topic enforces the schema.
