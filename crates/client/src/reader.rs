@@ -7,6 +7,7 @@
 mod cursor;
 mod stream;
 mod worker;
+mod zone;
 
 pub use cursor::Start;
 
@@ -19,13 +20,15 @@ use std::time::Duration;
 
 use futures::Stream;
 use quorate_types::Reason;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use self::cursor::Cursor;
 use self::worker::{Worker, WorkerSettings};
+use self::zone::Zone;
 use crate::client::Client;
-use crate::error::ClientError;
+use crate::error::{Cause, ClientError};
 use crate::message::ReceivedMessage;
+use crate::outage::FOREVER;
 
 /// Builds a [`Reader`]; from [`Client::reader`].
 #[derive(Debug, Clone)]
@@ -36,7 +39,10 @@ pub struct ReaderBuilder {
     start: Start,
     starts: BTreeMap<u32, Start>,
     resumed: BTreeMap<u32, u64>,
+    offsets: BTreeMap<u32, u64>,
     stop_at_end: bool,
+    waits_for_ends: bool,
+    zone: Option<String>,
     /// The follower to try first; `None`: read from the leader.
     follower: Option<u32>,
     aborted: Option<mpsc::UnboundedSender<(u32, Range<u64>)>>,
@@ -53,7 +59,10 @@ impl ReaderBuilder {
             start: Start::Earliest,
             starts: BTreeMap::new(),
             resumed: BTreeMap::new(),
+            offsets: BTreeMap::new(),
             stop_at_end: false,
+            waits_for_ends: false,
+            zone: None,
             follower: None,
             aborted: None,
             filter: String::new(),
@@ -80,6 +89,27 @@ impl ReaderBuilder {
     /// [`from`](Self::from) applies. With [`partition`](Self::partition), only the named partitions are read.
     pub fn resume_from(mut self, positions: impl IntoIterator<Item = (u32, u64)>) -> Self {
         self.resumed = positions.into_iter().collect();
+        self
+    }
+
+    /// Starts these partitions at these offsets, if they are read. Unlike [`resume_from`](Self::resume_from), it leaves
+    /// the start of the others as it is.
+    pub fn offsets(mut self, offsets: impl IntoIterator<Item = (u32, u64)>) -> Self {
+        self.offsets = offsets.into_iter().collect();
+        self
+    }
+
+    /// Makes [`build`](Self::build) wait until it knows the ends to which [`Start::Latest`] and
+    /// [`stop_at_end`](Self::stop_at_end) refer. A message that is published afterwards then lies beyond them.
+    pub fn wait_for_ends(mut self) -> Self {
+        self.waits_for_ends = true;
+        self
+    }
+
+    /// Reads each partition from a replica on a node with this `node.zone`. While there is none, or it fails, is cut
+    /// off or lags by more than 5 s, the reader uses the leader, without a gap or a repeat.
+    pub fn in_zone(mut self, zone: impl Into<String>) -> Self {
+        self.zone = Some(zone.into());
         self
     }
 
@@ -128,7 +158,7 @@ impl ReaderBuilder {
 
     /// How long a partition may stay without a reachable leader before the reader ends with an error. Default 60 s.
     pub fn patience(mut self, leader_timeout: Duration) -> Self {
-        self.leader_timeout = leader_timeout;
+        self.leader_timeout = leader_timeout.min(FOREVER);
         self
     }
 
@@ -145,14 +175,15 @@ impl ReaderBuilder {
             return Err(ClientError::known(Reason::PartitionNotFound, message).with_fact("partition", partition));
         }
 
-        let start = if self.resumed.is_empty() { self.start } else { self.start.in_later_partitions() };
-        let all = || (0..count).map(|partition| (partition, start)).collect();
-        let mut starts = if self.starts.is_empty() { all() } else { self.starts.clone() };
-        for (partition, offset) in &self.resumed {
-            starts.entry(*partition).and_modify(|start| *start = Start::Offset(*offset));
+        let starts = self.starts_of(count);
+        let cursors = starts.iter().map(|(partition, start)| (*partition, self.cursor(*start))).collect();
+        let router = self.client.router();
+        let mut zone = None;
+        if let Some(name) = self.zone {
+            let chosen = self.starts.keys().copied().collect();
+            zone = Some(Arc::new(Zone::connect(name, Arc::clone(router), topic.clone(), chosen).await));
         }
-        let cursors =
-            starts.iter().map(|(partition, start)| (*partition, Cursor::new(*start, self.stop_at_end))).collect();
+        let (surveying, surveyed) = oneshot::channel();
         let follows_all = self.starts.is_empty() && !self.stop_at_end;
         let later = follows_all.then(|| self.start.in_later_partitions());
 
@@ -166,13 +197,38 @@ impl ReaderBuilder {
             later,
             stop_at_end: self.stop_at_end,
             follower: self.follower,
+            zone,
+            surveying: self.waits_for_ends.then_some(surveying),
             aborted: self.aborted,
             filter: self.filter,
             prefetch_bytes: self.prefetch_bytes,
             leader_timeout: self.leader_timeout,
         };
-        tokio::spawn(Worker::new(settings, Arc::clone(self.client.router()), cursors, output, budget).run());
+        tokio::spawn(Worker::new(settings, Arc::clone(router), cursors, output, budget).run());
+        let time = router.retry().total;
+        let late =
+            |_| ClientError::new(Cause::Deadline, format!("the end of {:?} is unknown after {time:?}", self.topic));
+        let _ = tokio::time::timeout(time, surveyed).await.map_err(late)?;
         Ok(Reader { chunks, current: Vec::new().into_iter(), share: None, positions: BTreeMap::new(), ends, starts })
+    }
+
+    /// Returns the start of each partition that is read, of a topic with `count` partitions.
+    fn starts_of(&self, count: u32) -> BTreeMap<u32, Start> {
+        let start = if self.resumed.is_empty() { self.start } else { self.start.in_later_partitions() };
+        let all = || (0..count).map(|partition| (partition, start)).collect();
+        let mut starts = if self.starts.is_empty() { all() } else { self.starts.clone() };
+        for (partition, offset) in self.resumed.iter().chain(&self.offsets) {
+            starts.entry(*partition).and_modify(|start| *start = Start::Offset(*offset));
+        }
+        starts
+    }
+
+    fn cursor(&self, start: Start) -> Cursor {
+        let mut cursor = Cursor::new(start, self.stop_at_end);
+        if self.zone.is_some() && matches!(start, Start::Offset(_)) {
+            cursor.survey();
+        }
+        cursor
     }
 }
 

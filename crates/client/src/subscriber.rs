@@ -18,10 +18,12 @@ mod lease_watch;
 mod prefetch;
 mod run;
 mod running;
+mod slot;
 mod stream;
 mod window;
 mod worker;
 
+pub(crate) use delivery::DeliveryHandle;
 pub use delivery::{Delivery, Settled};
 pub(crate) use in_flight::DeliveryRef;
 #[cfg(feature = "bus")]
@@ -29,6 +31,7 @@ pub(crate) use lease_watch::LeaseWatch;
 pub use prefetch::SubscriberControl;
 #[cfg(feature = "bus")]
 pub(crate) use run::within;
+pub use slot::HandlerSlot;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -39,6 +42,7 @@ use std::time::Duration;
 use futures::Stream;
 use quorate_types::limits::ACK_DEADLINE_MS_MIN;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::answers::received;
 use self::crash_guard::CrashGuard;
@@ -49,6 +53,9 @@ use crate::client::Client;
 use crate::error::{Cause, ClientError};
 use crate::outage::{FOREVER, wait_out};
 use crate::span::Spans;
+
+/// The least time that [`Subscriber::shut_down`] waits for the confirmation of acks.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Builds a [`Subscriber`]; from [`Client::subscriber`].
 #[derive(Debug, Clone)]
@@ -63,6 +70,7 @@ pub struct SubscriberBuilder {
     leader_timeout: Duration,
     handler_timeout: Option<Duration>,
     isolation_timeout: Option<Duration>,
+    spare_slots: u32,
     waits_at_start: bool,
 }
 
@@ -78,6 +86,7 @@ impl SubscriberBuilder {
             leader_timeout: Duration::from_secs(60),
             handler_timeout: None,
             isolation_timeout: None,
+            spare_slots: 0,
             waits_at_start: false,
         }
     }
@@ -143,6 +152,15 @@ impl SubscriberBuilder {
         self
     }
 
+    /// Sets how many hung handlers don't count towards the concurrency of [`Subscriber::run`]. A handler is hung if it
+    /// blocks a thread, or keeps its [`HandlerSlot`], beyond its time limit. Default 0.
+    ///
+    /// While hung handlers hold all slots, the messages that haven't started go to other subscribers.
+    pub fn spare_slots(mut self, slots: u32) -> Self {
+        self.spare_slots = slots;
+        self
+    }
+
     /// Looks the subscription up and starts to fetch, on the current tokio runtime.
     ///
     /// # Errors
@@ -176,21 +194,20 @@ impl SubscriberBuilder {
             leader_timeout: self.leader_timeout,
         };
         let control = SubscriberControl::new(sender, Arc::default());
-        let running = Arc::default();
+        let running = Arc::new(Running::default());
+        running.spare_slots.store(self.spare_slots as usize, Ordering::Relaxed);
         let worker =
             Worker::new(settings, Arc::clone(self.client.router()), output, control.clone(), Arc::clone(&running));
         tokio::spawn(worker.run(commands));
 
-        let outstanding_messages = usize::try_from(self.outstanding_messages).unwrap_or(usize::MAX);
-        let spans = self.client.router().spans;
         Ok(Subscriber {
             deliveries,
             control,
-            outstanding_messages,
+            outstanding_messages: self.outstanding_messages as usize,
             handler_timeout: self.handler_timeout,
             running,
             crash_guard,
-            spans,
+            spans: self.client.router().spans,
             topic: subscription.topic,
         })
     }
@@ -245,6 +262,49 @@ impl Subscriber {
     #[must_use]
     pub fn control(&self) -> SubscriberControl {
         self.control.clone()
+    }
+
+    /// The name of the subscription's topic.
+    #[must_use]
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Changes the [`handler_timeout`](SubscriberBuilder::handler_timeout) before a call of [`run`](Self::run).
+    pub fn set_handler_timeout(&mut self, timeout: Duration) {
+        let timeout = timeout.clamp(Duration::from_nanos(1), FOREVER);
+        self.handler_timeout = Some(timeout);
+        // Sending fails only if the worker has ended, which `run` reports.
+        let _ = self.control.send(SubscriberCommand::LimitHandlers(timeout));
+    }
+
+    /// Changes the [`isolation_timeout`](SubscriberBuilder::isolation_timeout) before a call of [`run`](Self::run).
+    pub fn set_isolation_timeout(&mut self, timeout: Duration) {
+        self.crash_guard.set_isolation_timeout(timeout.min(FOREVER));
+    }
+
+    /// Changes the number of [`spare_slots`](SubscriberBuilder::spare_slots).
+    pub fn set_spare_slots(&mut self, slots: u32) {
+        self.running.spare_slots.store(slots as usize, Ordering::Relaxed);
+    }
+
+    /// Like [`close`](Self::close), but waits only for the handlers of [`run`](Self::run), and drops those that outlast
+    /// `timeout`. Every message that is unsettled then fails its attempt. After that, it waits at least 5 s for the
+    /// confirmation of acks.
+    pub async fn shut_down(mut self, timeout: Duration) -> CloseOutcome {
+        self.control.stop();
+        let deadline = Instant::now() + timeout.min(FOREVER);
+        while !self.running.is_idle() && timeout_at(deadline, self.running.ended.notified()).await.is_ok() {}
+        for run in self.running.all() {
+            run.fail(format!("not done within the shutdown timeout of {timeout:?}"));
+            if let Some((task, _)) = run.task.get() {
+                task.abort();
+            }
+            self.running.forget(&run);
+        }
+        // Sending fails only if the worker has ended, which the next step reports.
+        let _ = self.control.send(SubscriberCommand::Abandon);
+        CloseOutcome(self.wait_until_settled((deadline - Instant::now()).max(CONFIRMATION_TIMEOUT)).await)
     }
 
     /// Stops fetching, and returns prefetched messages without counting an attempt. Then waits up to `timeout` for the

@@ -83,6 +83,8 @@ pub(crate) struct Cursor {
     from_log_start: bool,
     /// With `stop_at_end`, the offset at which reading stops, once the broker has reported it.
     end: Option<u64>,
+    /// Whether the start offset lay beyond the surveyed end, and nothing was read since.
+    is_beyond_end: bool,
 }
 
 /// A batch that doesn't continue where the last one ended.
@@ -107,7 +109,19 @@ impl Cursor {
             Start::Offset(offset) => Some(offset),
             _ => None,
         };
-        Self { start, stop_at_end, phase, next, from_log_start: false, end: None }
+        Self { start, stop_at_end, phase, next, from_log_start: false, end: None, is_beyond_end: false }
+    }
+
+    /// Makes a new cursor ask for the end offset, even if its start doesn't depend on it.
+    pub(crate) fn survey(&mut self) {
+        self.phase = Phase::Surveying;
+    }
+
+    /// Whether only the leader can serve the next request. A lagging replica would resolve a time too early, and any
+    /// replica waits at an offset that the leader refuses.
+    pub(crate) fn needs_leader(&self) -> bool {
+        let seeks_time = self.next.is_none() && matches!(self.start, Start::Time(_));
+        self.phase != Phase::Reading || seeks_time || self.is_beyond_end
     }
 
     pub(crate) fn phase(&self) -> Phase {
@@ -222,6 +236,7 @@ impl Cursor {
     fn go_on_from(&mut self, offset: u64) {
         self.next = Some(offset.min(self.end.unwrap_or(u64::MAX)));
         self.from_log_start = false;
+        self.is_beyond_end = false;
     }
 
     fn stop_at(&mut self, offset: u64) {
@@ -240,7 +255,8 @@ impl Cursor {
                     self.phase = Phase::Locating;
                 }
             }
-            _ => {}
+            Start::Offset(offset) => self.is_beyond_end = offset > end_offset,
+            Start::Earliest | Start::Time(_) => {}
         }
         if self.stop_at_end {
             self.end = Some(end_offset);

@@ -19,6 +19,8 @@ pub(super) enum StreamEvent {
 /// An open `Read` call. Dropping this value cancels the call.
 pub(super) struct ReadStream {
     pub(super) phase: Phase,
+    /// Whether the stream reads replicas in the reader's zone.
+    pub(super) is_in_zone: bool,
     _ends_task: DropGuard,
 }
 
@@ -26,14 +28,14 @@ impl ReadStream {
     pub(super) fn open(
         id: StreamId,
         route: Route,
-        phase: Phase,
+        (phase, is_in_zone): (Phase, bool),
         request: pb::ReadRequest,
         events: mpsc::Sender<StreamEvent>,
     ) -> Self {
         let stop = CancellationToken::new();
         let task = run(id, route, request, events);
         tokio::spawn(stop.clone().run_until_cancelled_owned(task));
-        Self { phase, _ends_task: stop.drop_guard() }
+        Self { phase, is_in_zone, _ends_task: stop.drop_guard() }
     }
 }
 

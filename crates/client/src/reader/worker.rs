@@ -1,5 +1,7 @@
 //! [`Worker`]: the one task that owns a reader's cursors and streams.
 
+mod replicas;
+
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,13 +12,16 @@ use prost::Message as _;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::read_response::Content;
 use quorate_types::{PartitionId, Reason, RecordBatch, RetryAdvice};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
+use self::replicas::REROUTE_INTERVAL;
 use super::Chunk;
 use super::cursor::{Cursor, Phase, Start};
 use super::stream::{ReadStream, StreamEvent};
+use super::zone::Zone;
 use crate::error::{Cause, ClientError};
 use crate::message::ReceivedMessage;
 use crate::routing::{
@@ -43,6 +48,10 @@ pub(super) struct WorkerSettings {
     pub(super) stop_at_end: bool,
     /// The follower to try first; `None`: read from the leader.
     pub(super) follower: Option<u32>,
+    pub(super) zone: Option<Arc<Zone>>,
+    /// Dropped once every partition's end is known. Until then nothing is read, because a full buffer would keep the
+    /// worker from taking the other answers.
+    pub(super) surveying: Option<oneshot::Sender<()>>,
     /// The CEL filter; empty if there is none.
     pub(super) filter: String,
     pub(super) prefetch_bytes: u32,
@@ -100,6 +109,9 @@ impl Worker {
     /// Ends when all partitions are read to their end, on an error, or when the reader is dropped.
     pub(super) async fn run(mut self) {
         let mut routes = self.router.watch_routes();
+        let _checks = self.settings.zone.clone().map(|zone| AbortOnDropHandle::new(tokio::spawn(zone.supervise())));
+        let mut reroutes = tokio::time::interval(REROUTE_INTERVAL);
+        reroutes.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while self.cursors.values().any(|cursor| cursor.phase() != Phase::Done) {
             self.assign();
             if let Some(error) = self.timeout_error() {
@@ -116,6 +128,10 @@ impl Worker {
                     Ok(())
                 }
                 () = sleep_until(timer) => Ok(()),
+                _ = reroutes.tick(), if self.settings.zone.is_some() => {
+                    self.follow_zone();
+                    Ok(())
+                }
             };
             if let Err(error) = outcome {
                 let _ = self.output.send(Err(error));
@@ -137,20 +153,29 @@ impl Worker {
     /// Opens streams for the partitions that have none.
     fn assign(&mut self) {
         let cursors = &self.cursors;
+        self.settings.surveying.take_if(|_| cursors.values().all(|cursor| cursor.phase() != Phase::Surveying));
         let settings = &self.settings;
-        let phase = |partition| cursors.get(&partition).map(Cursor::phase).filter(|phase| *phase != Phase::Done);
-        let due = self.assignment.due(phase, |router, partition, failures| settings.route(router, partition, failures));
-        for (route, phase, partitions) in due {
-            self.open(route, phase, &partitions);
+        let last_phase = if settings.surveying.is_some() { Phase::Surveying } else { Phase::Reading };
+        let replicas = self.zone_replicas();
+        let kind = |partition| {
+            let phase = cursors.get(&partition).map(Cursor::phase).filter(|phase| *phase <= last_phase)?;
+            Some((phase, replicas.contains_key(&partition)))
+        };
+        let due = self.assignment.due(kind, |router, partition, failures| {
+            replicas.get(&partition).cloned().or_else(|| settings.route(router, partition, failures))
+        });
+        for (route, kind, partitions) in due {
+            self.open(route, kind, &partitions);
         }
     }
 
-    fn open(&mut self, route: Route, phase: Phase, partitions: &[u32]) {
+    fn open(&mut self, route: Route, (phase, is_in_zone): (Phase, bool), partitions: &[u32]) {
         let position = |partition: &u32| {
             let start = Some(self.cursors.get(partition)?.position());
             Some(pb::PartitionPosition { partition: *partition, start })
         };
         let positions = partitions.iter().filter_map(position).collect();
+        let is_local = is_in_zone || self.settings.follower.is_some();
         let request = pb::ReadRequest {
             topic: self.settings.topic.name.to_string(),
             partitions: positions,
@@ -158,21 +183,19 @@ impl Worker {
             stop_at_end: phase != Phase::Reading || self.settings.stop_at_end,
             report_start: phase == Phase::Locating,
             as_batches: self.settings.filter.is_empty(),
-            consistency: self.consistency().into(),
+            consistency: if is_local { pb::Consistency::Local } else { pb::Consistency::Leader }.into(),
             filter: self.settings.filter.clone(),
             ..Default::default()
         };
         let events = self.event_sender.clone();
-        self.assignment.open(route, partitions, |id, route| ReadStream::open(id, route, phase, request, events));
-    }
-
-    fn consistency(&self) -> pb::Consistency {
-        if self.settings.follower.is_some() { pb::Consistency::Local } else { pb::Consistency::Leader }
+        self.assignment
+            .open(route, partitions, |id, route| ReadStream::open(id, route, (phase, is_in_zone), request, events));
     }
 
     async fn take(&mut self, event: StreamEvent) -> Result<(), ClientError> {
         let is_content = matches!(event, StreamEvent::Content(..));
-        let taken = self.take_event(event).await;
+        let (StreamEvent::Content(id, _) | StreamEvent::Ended(id, _)) = event;
+        let taken = self.take_event(event).await.or_else(|error| self.leave_replica(id).ok_or(error));
         if is_content {
             // Time spent waiting for the application doesn't count as a node's silence.
             self.heard_at = Instant::now();
@@ -338,13 +361,15 @@ impl Worker {
         if phase != Some(cursor.phase()) {
             return;
         }
-        state.stream = None;
         if cursor.ended(end.end_offset) {
+            state.stream = None;
             self.settings.ends.lock().unwrap_or_else(PoisonError::into_inner).insert(end.partition, end.end_offset);
             state.record_success();
-        } else {
-            let error = ClientError::known(Reason::NoLeader, "the node that answered lags behind");
-            state.fail(&error);
+        } else if !self.leave_replica(id)
+            && let Some(state) = self.assignment.partition(end.partition)
+        {
+            state.stream = None;
+            state.fail(&ClientError::known(Reason::NoLeader, "the node that answered lags behind"));
         }
     }
 
@@ -354,6 +379,9 @@ impl Worker {
         let error = &self.router.classify_refusal(&route.connection, error.clone());
         debug!(topic = %self.settings.topic.name, connection = ?route.connection, %error, "read stream ended");
         self.assignment.learn(id, error);
+        if self.leave_replica(id) {
+            return Ok(());
+        }
         if error.is(Reason::OffsetOutOfRange) {
             let named = named_partition(error);
             let concerned = self.assignment.partitions_of(id).filter(|it| named.is_none_or(|named| named == *it));
@@ -376,6 +404,9 @@ impl Worker {
     /// error was transient. Returns the error if the partition keeps failing.
     fn read_again(&mut self, id: StreamId, partition: u32, error: ClientError) -> Result<(), ClientError> {
         let failures = self.assignment.partition(partition).map_or(0, |state| state.failures());
+        if self.leave_replica(id) {
+            return Ok(());
+        }
         if failures >= FAILURES_UNTIL_REFRESH {
             return Err(error);
         }
@@ -387,8 +418,13 @@ impl Worker {
     /// With `from_follower`, closes streams to leaders once a follower is reachable.
     fn leave_deposed(&mut self) {
         self.assignment.resume();
+        self.follow_zone();
+        let replicas = self.zone_replicas();
         let settings = &self.settings;
         self.assignment.leave_where(|router, partition, failures, route| {
+            if replicas.contains_key(&partition) {
+                return false;
+            }
             let Some(best) = settings.route(router, partition, failures) else { return false };
             if settings.follower.is_some() {
                 let leads = |route: &Route| router.is_leader(&settings.topic, partition, &route.connection.address);

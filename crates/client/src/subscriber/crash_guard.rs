@@ -6,10 +6,12 @@
 //! After a sign of a crash, a handler starts only once the node has received them. A message that may have caused the
 //! crash also runs alone, so that no other message loses an attempt with it.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use quorate_types::MessageId;
+use rustc_hash::FxHashMap;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::running::{HandlerRun, Running};
@@ -20,6 +22,8 @@ use crate::{Client, Subscription};
 const POLICY_INTERVAL: Duration = Duration::from_secs(30);
 
 const ISOLATION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+
+const SILENT_NACKS_MAX: usize = 10_000;
 
 #[derive(Debug)]
 pub(super) struct CrashGuard {
@@ -35,13 +39,29 @@ pub(super) struct CrashGuard {
     isolated: Option<(Arc<HandlerRun>, Instant)>,
 }
 
-impl Delivery {
-    /// Whether the previous attempt may have ended in a crash. Unlike a nack, a crash leaves no error text. Such a
-    /// delivery is what this file calls a *sign of a crash*.
-    pub(super) fn may_have_crashed(&self) -> bool {
-        self.attempt > 1 && self.last_error.is_empty()
+/// The attempts that this subscriber has nacked without an error text, by message.
+#[derive(Debug, Default)]
+pub(super) struct SilentNacks(Mutex<FxHashMap<MessageId, u32>>);
+
+impl SilentNacks {
+    pub(super) fn note(&self, message_id: MessageId, attempt: u32) {
+        let mut attempts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Forgetting a nack only makes its retry take needless precautions.
+        if attempts.len() >= SILENT_NACKS_MAX {
+            attempts.clear();
+        }
+        attempts.insert(message_id, attempt);
     }
 
+    /// Whether the attempt before `attempt` may have ended in a crash. Unlike most nacks, a crash leaves no error text.
+    /// Such a delivery is what this file calls a *sign of a crash*.
+    pub(super) fn may_have_crashed(&self, message_id: MessageId, attempt: u32, last_error: &str) -> bool {
+        let own_nack = || self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&message_id).copied();
+        attempt > 1 && last_error.is_empty() && own_nack() != Some(attempt - 1)
+    }
+}
+
+impl Delivery {
     /// Whether the handler may start only after the node has learned that this delivery is taken. That applies to
     /// retries, and to the deliveries that follow a sign of a crash.
     pub(super) fn needs_announcement(&self, running: &Running) -> bool {
@@ -59,6 +79,11 @@ impl CrashGuard {
             isolates_last_retries: isolation_timeout.is_some(),
             isolated: None,
         }
+    }
+
+    pub(super) fn set_isolation_timeout(&mut self, timeout: Duration) {
+        self.isolation_timeout = timeout;
+        self.isolates_last_retries = true;
     }
 
     /// Returns a future that keeps `attempts_max` up to date with the dead-letter policy, and never ends. It ignores
@@ -82,8 +107,7 @@ impl CrashGuard {
             return false;
         }
         let attempts_max = self.attempts_max.load(Ordering::Relaxed);
-        let is_at_risk =
-            delivery.may_have_crashed() || (self.isolates_last_retries && delivery.attempt >= attempts_max);
+        let is_at_risk = delivery.may_have_crashed || (self.isolates_last_retries && delivery.attempt >= attempts_max);
         is_at_risk && attempts_max > 0 && !self.isolation_timeout.is_zero()
     }
 

@@ -27,6 +27,8 @@ pub struct Delivery {
     pub attempt: u32,
     /// The error text of this message's last nack; empty if there is none.
     pub last_error: String,
+    /// Whether the previous attempt may have ended in a crash; see `crash_guard`.
+    pub(super) may_have_crashed: bool,
     pub(super) number: DeliveryNumber,
     /// The ordering key's batch, in an ordered subscription.
     pub(super) batch: Option<Arc<Batch>>,
@@ -142,8 +144,7 @@ impl Delivery {
     /// # Errors
     /// As [`Delivery::ack`].
     pub async fn nack(self, error: impl Into<String>) -> Result<Settled, ClientError> {
-        let error = error.into();
-        self.settle(|number, answer| SubscriberCommand::Nack { number, pause: None, error, answer: Some(answer) }).await
+        self.nack_with(None, error.into()).await
     }
 
     /// Like [`Delivery::nack`], but the message is redelivered after `pause`: 0 to 12 h.
@@ -152,14 +153,14 @@ impl Delivery {
     /// As [`Delivery::ack`]. `INVALID_ARGUMENT` for a longer pause; the retry policy then applies.
     pub async fn nack_after(self, pause: Duration, error: impl Into<String>) -> Result<Settled, ClientError> {
         within("pause", pause, 0, RETRY_PAUSE_MS_MAX)?;
-        let error = error.into();
-        self.settle(|number, answer| SubscriberCommand::Nack {
-            number,
-            pause: Some(pause),
-            error,
-            answer: Some(answer),
-        })
-        .await
+        self.nack_with(Some(pause), error.into()).await
+    }
+
+    fn nack_with(self, pause: Option<Duration>, error: String) -> impl Future<Output = Result<Settled, ClientError>> {
+        if let Some(control) = self.control.as_ref().filter(|_| error.is_empty()) {
+            control.prefetch.silent_nacks.note(self.message.message_id, self.attempt);
+        }
+        self.settle(move |number, answer| SubscriberCommand::Nack { number, pause, error, answer: Some(answer) })
     }
 
     /// Makes the message a dead letter at once, because another attempt is useless. Like [`Delivery::nack`] if the
@@ -174,15 +175,25 @@ impl Delivery {
 
     /// Returns the message unprocessed. It is redelivered at once, and this attempt doesn't count.
     pub fn release(mut self) {
-        self.send_command(|number| SubscriberCommand::Release { number });
+        self.send_command(|number| SubscriberCommand::Release { number, answer: None });
     }
 
-    /// Asks the worker for the delivery's subscription and ack id.
-    pub(crate) fn identify(&self, answer: oneshot::Sender<Option<DeliveryRef>>) -> Result<(), ClientError> {
-        let closed = || ClientError::closed("subscriber");
-        let control = self.control.as_ref().ok_or_else(closed)?;
-        let number = self.run.as_ref().map_or(self.number, |run| run.transact());
-        control.send(SubscriberCommand::Identify { number, answer }).map_err(|_| closed())
+    /// Like [`Delivery::release`], but waits for the outcome.
+    ///
+    /// # Errors
+    /// As [`Delivery::ack`].
+    pub async fn release_and_wait(self) -> Result<Settled, ClientError> {
+        self.settle(|number, answer| SubscriberCommand::Release { number, answer: Some(answer) }).await
+    }
+
+    /// Drops the delivery without nacking it. The message stays in flight until
+    /// [`extend_for`](super::SubscriberBuilder::extend_for) or the subscriber ends.
+    pub fn forget(mut self) {
+        self.control = None;
+    }
+
+    pub(crate) fn handle(&self) -> DeliveryHandle {
+        DeliveryHandle { control: self.control.clone(), number: self.number, run: self.run.clone() }
     }
 
     /// Sends an ack or nack, and returns a future of its outcome. The future is small: it doesn't hold the message.
@@ -222,6 +233,24 @@ impl Delivery {
                 None => control.settle(self.batch.as_deref(), command_for(self.number)),
             }
         }
+    }
+}
+
+/// Refers to a delivery without owning it. Dropping it settles nothing.
+#[derive(Debug)]
+pub(crate) struct DeliveryHandle {
+    control: Option<SubscriberControl>,
+    number: DeliveryNumber,
+    run: Option<Arc<HandlerRun>>,
+}
+
+impl DeliveryHandle {
+    /// Asks the worker for the delivery's subscription and ack id.
+    pub(crate) fn identify(&self, answer: oneshot::Sender<Option<DeliveryRef>>) -> Result<(), ClientError> {
+        let closed = || ClientError::closed("subscriber");
+        let control = self.control.as_ref().ok_or_else(closed)?;
+        let number = self.run.as_ref().map_or(self.number, |run| run.transact());
+        control.send(SubscriberCommand::Identify { number, answer }).map_err(|_| closed())
     }
 }
 

@@ -49,6 +49,7 @@ pub(super) enum SubscriberCommand {
     },
     Release {
         number: DeliveryNumber,
+        answer: Option<Answer>,
     },
     /// The application has taken prefetched deliveries, which now count as attempts.
     Taken,
@@ -77,8 +78,28 @@ pub(super) enum SubscriberCommand {
     },
     /// Pauses or resumes the subscriber.
     Pause(bool),
+    /// Pauses the subscriber for good, and withdraws its credit.
+    Stop,
+    /// Sets the handlers' time limit.
+    LimitHandlers(Duration),
+    /// Nacks every delivery that isn't settled.
+    Abandon,
     /// Stops fetching, and ends the worker once nothing is in flight.
     Close(oneshot::Sender<Result<(), ClientError>>),
+}
+
+impl SubscriberCommand {
+    /// Answers an ack, a nack or a release instead of executing it.
+    pub(super) fn answer(self, outcome: Settled) {
+        if let Self::Ack { answer: Some(answer), .. }
+        | Self::Nack { answer: Some(answer), .. }
+        | Self::Release { answer: Some(answer), .. }
+        | Self::DeadLetter { answer, .. } = self
+        {
+            // The caller may have stopped waiting.
+            let _ = answer.send(Ok(outcome));
+        }
+    }
 }
 
 /// A delivery as the broker identifies it.
@@ -93,8 +114,8 @@ pub(super) struct InFlightDelivery {
     pub(super) ack_id: DeliveryId,
     pub(super) stream: StreamId,
     pub(super) bytes: u64,
-    /// Whether the delivery counts against its stream's flow-control credit. Deliveries whose ordering key is blocked
-    /// by a hung handler free their credit before they are settled.
+    /// Whether the delivery counts against its stream's flow-control credit. Overdue deliveries, and those that wait
+    /// for them, free their credit before they are settled.
     pub(super) holds_credit: bool,
     pub(super) batch: Option<Arc<Batch>>,
     pub(super) partition: u32,

@@ -29,6 +29,7 @@ struct KeyQueue {
 }
 
 /// Held while a message is being handled. Dropping it lets the key's next message start.
+#[derive(Debug)]
 pub(super) struct KeyGuard(Option<(DeliveryNumber, mpsc::UnboundedSender<DeliveryNumber>)>);
 
 impl Drop for KeyGuard {

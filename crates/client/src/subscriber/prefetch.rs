@@ -9,6 +9,7 @@ use rustc_hash::FxHashSet;
 use tokio::sync::{mpsc, oneshot};
 
 use super::batch::Batch;
+use super::crash_guard::SilentNacks;
 use super::in_flight::{DeliveryNumber, SubscriberCommand};
 
 /// The boundary between taken and prefetched deliveries, shared by the subscriber and its worker. The application takes
@@ -19,11 +20,13 @@ pub(super) struct PrefetchTracker {
     /// sent meanwhile.
     notified: AtomicBool,
     state: Mutex<State>,
+    pub(super) silent_nacks: SilentNacks,
 }
 
 #[derive(Debug, Default)]
 struct State {
     paused: bool,
+    is_stopped: bool,
     /// All deliveries before this one were taken or skipped.
     taken: DeliveryNumber,
     /// All deliveries before this one that weren't taken were returned to the broker.
@@ -106,9 +109,22 @@ impl SubscriberControl {
         self.set_paused(false);
     }
 
+    /// Like [`pause`](Self::pause), but for good, so the nodes send nothing more. Use it at the start of a shutdown.
+    pub fn stop(&self) {
+        let mut state = self.prefetch.state();
+        state.paused = true;
+        if !std::mem::replace(&mut state.is_stopped, true) {
+            // Sending fails only if the worker has ended.
+            let _ = self.send(SubscriberCommand::Stop);
+        }
+    }
+
     fn set_paused(&self, paused: bool) {
         // Hold the lock until the command is queued, so that the worker sees concurrent calls in the same order.
         let mut state = self.prefetch.state();
+        if state.is_stopped {
+            return;
+        }
         state.paused = paused;
         // Sending fails only if the worker has ended, and then there is nothing to pause or resume.
         let _ = self.send(SubscriberCommand::Pause(paused));
@@ -141,7 +157,7 @@ impl SubscriberControl {
             Some(batch),
             SubscriberCommand::Nack { number, .. }
             | SubscriberCommand::DeadLetter { number, .. }
-            | SubscriberCommand::Release { number },
+            | SubscriberCommand::Release { number, .. },
         ) = (batch, &command)
         {
             batch.end_at(*number);

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::in_flight::SubscriberCommand;
 use super::key_queues::{KeyGuard, KeyQueues};
-use super::running::{HandlerRun, Running};
+use super::slot::Occupancy;
 use super::{Delivery, Settled, Subscriber};
 use crate::error::ClientError;
 
@@ -60,6 +60,7 @@ impl Subscriber {
         }
 
         self.running.has_handlers.store(true, Ordering::Relaxed);
+        self.running.concurrency.store(concurrency, Ordering::Relaxed);
         let stop = CancellationToken::new();
         tokio::spawn(stop.clone().run_until_cancelled_owned(self.crash_guard.follow_policy()));
         let _ends_task = stop.drop_guard();
@@ -86,7 +87,7 @@ impl Subscriber {
             };
 
             let Some((delivery, work)) = next? else { return Ok(()) };
-            if delivery.needs_announcement(&work.running) {
+            if delivery.needs_announcement(&work.place.running) {
                 announcements.push(announce(delivery, work));
             } else {
                 work.start(delivery, &mut handler, limit);
@@ -130,7 +131,8 @@ impl Dispatcher<'_> {
                 if runs_alone {
                     crash_guard.isolate(&run);
                 }
-                let work = Work { run, running: Arc::clone(running), stage: Stage::Waiting, _key_guard };
+                let place = Arc::new(Occupancy { run, running: Arc::clone(running), _key_guard });
+                let work = Work { place, stage: Stage::Waiting };
                 return Ok(Some((delivery, work)));
             }
         }
@@ -157,10 +159,8 @@ async fn announce(delivery: Delivery, work: Work) -> Option<(Delivery, Work)> {
 /// One call of the handler, which counts towards the concurrency. Dropping this value settles the message, and only
 /// then lets the key's next message start.
 struct Work {
-    run: Arc<HandlerRun>,
-    running: Arc<Running>,
+    place: Arc<Occupancy>,
     stage: Stage,
-    _key_guard: KeyGuard,
 }
 
 enum Stage {
@@ -186,7 +186,8 @@ impl Work {
         };
         #[cfg(feature = "otel")]
         let handled = crate::otel::within(span, handled);
-        let run = Arc::clone(&self.run);
+        let handled = self.place.scope(handled);
+        let run = Arc::clone(&self.place.run);
         let task = tokio::spawn(async move {
             let outcome = handled.await;
             self.end(outcome);
@@ -201,16 +202,16 @@ impl Work {
 
 impl Drop for Work {
     fn drop(&mut self) {
-        let run = &self.run;
-        let number = self.run.number;
+        let run = &self.place.run;
+        let number = run.number;
         match &mut self.stage {
-            Stage::Waiting => run.settle(SubscriberCommand::Release { number }),
+            Stage::Waiting => run.settle(SubscriberCommand::Release { number, answer: None }),
             Stage::Started if std::thread::panicking() => run.fail("the handler panicked".to_owned()),
             Stage::Started => run.fail("the handler was stopped".to_owned()),
+            Stage::Ended(Ok(())) if run.slot.may_have_quit() => run.fail("the handler outlasted its lease".to_owned()),
             Stage::Ended(Ok(())) => run.settle(SubscriberCommand::Ack { number, answer: None }),
             Stage::Ended(Err(error)) => run.fail(std::mem::take(error)),
         }
-        self.running.end(run);
     }
 }
 

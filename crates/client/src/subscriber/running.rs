@@ -17,11 +17,8 @@ use tracing::warn;
 
 use super::batch::Batch;
 use super::in_flight::{DeliveryNumber, SubscriberCommand};
-use super::{Delivery, SubscriberControl};
-
-/// The most overdue handlers that continue without counting towards the concurrency. Further overdue handlers keep
-/// their slots.
-const OVERDUE_RUNS_MAX: usize = 1_000;
+use super::slot::SlotState;
+use super::{Delivery, Settled, SubscriberControl};
 
 /// The error text of a redelivery that has used up its time while it waited for the handler of an earlier attempt.
 pub(super) const STILL_RUNNING: &str = "the handler of an earlier attempt is still running";
@@ -34,6 +31,10 @@ pub(super) struct Running {
     count: AtomicUsize,
     /// The number of runs that have given up their slot.
     overdue: AtomicUsize,
+    /// The number of slots, as given to `Subscriber::run`.
+    pub(super) concurrency: AtomicUsize,
+    /// See `SubscriberBuilder::spare_slots`.
+    pub(super) spare_slots: AtomicUsize,
     /// Notified when a run has ended, or has given up its slot.
     pub(super) ended: Notify,
     /// Whether `Subscriber::run` takes the deliveries. If not, the application takes them from the stream or with
@@ -53,12 +54,13 @@ pub(super) struct HandlerRun {
     pub(super) attempt: u32,
     generation: u32,
     batch: Option<Arc<Batch>>,
-    control: SubscriberControl,
+    pub(super) control: SubscriberControl,
     /// The handler's task, and when it started. Empty while the run waits for the node to confirm that the delivery is
     /// taken.
     pub(super) task: OnceLock<(AbortHandle, Instant)>,
     /// Whether the run counts against the concurrency.
     holds_slot: AtomicBool,
+    pub(super) slot: SlotState,
     state: Mutex<RunState>,
 }
 
@@ -76,6 +78,14 @@ struct RunState {
 impl Running {
     pub(super) fn slots_in_use(&self) -> usize {
         self.count.load(Ordering::Acquire)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.slots_in_use() == 0 && self.overdue.load(Ordering::Acquire) == 0
+    }
+
+    pub(super) fn has(&self, message_id: MessageId) -> bool {
+        lock(&self.runs).contains_key(&message_id)
     }
 
     /// Returns the runs in the order of their deliveries.
@@ -107,6 +117,7 @@ impl Running {
             control: delivery.control.clone()?,
             task: OnceLock::new(),
             holds_slot: AtomicBool::new(true),
+            slot: SlotState::default(),
             state: Mutex::default(),
         });
         match lock(&self.runs).entry(message_id) {
@@ -143,12 +154,12 @@ impl Running {
         }
     }
 
-    /// Lets another handler start in the place of this run. Returns false if that has happened before, or if too
-    /// many runs have no slot.
-    pub(super) fn free_slot(&self, run: &HandlerRun) -> bool {
+    /// Lets another handler start in the place of this run. Returns false if that has happened before, or if
+    /// `freed_max` runs have no slot.
+    pub(super) fn free_slot(&self, run: &HandlerRun, freed_max: usize) -> bool {
         // The run is counted as overdue before it gives up its slot, because it may end at any moment, and `end` then
         // decrements that count.
-        let has_room = self.overdue.fetch_add(1, Ordering::AcqRel) < OVERDUE_RUNS_MAX;
+        let has_room = self.overdue.fetch_add(1, Ordering::AcqRel) < freed_max;
         let is_freed = has_room && run.holds_slot.swap(false, Ordering::AcqRel);
         let counter = if is_freed { &self.count } else { &self.overdue };
         counter.fetch_sub(1, Ordering::Release);
@@ -184,6 +195,9 @@ impl HandlerRun {
 
     /// Whether the delivery that [`HandlerRun::newest`] returns has lost its lease.
     pub(super) fn is_lease_lost(&self) -> bool {
+        if self.slot.asks_to_stop() {
+            return true;
+        }
         let state = lock(&self.state);
         match state.redelivery.as_ref().filter(|it| it.generation == self.generation) {
             Some(redelivery) => self.control.is_lost(redelivery.number, redelivery.batch.as_deref()),
@@ -230,9 +244,12 @@ impl HandlerRun {
 
         let mut state = lock(&self.state);
         if state.settled.is_some() {
-            return;
+            // Only work that has outlived the handler's future can wait for an answer here.
+            return command.answer(if self.slot.is_overdue() { Settled::LeaseLost } else { Settled::Already });
         }
-        if let Nack { error, .. } | DeadLetter { error, .. } = &command {
+        if let Nack { error, .. } | DeadLetter { error, .. } = &command
+            && !self.slot.is_error_logged()
+        {
             warn!(message_id = %self.message_id, attempt = self.attempt, error, "an attempt failed");
         }
         let transacted = state.transacted;
@@ -249,13 +266,14 @@ impl HandlerRun {
             state.settled = Some(self.number);
             return self.control.settle(self.batch.as_deref(), command);
         };
-        if let Ack { number, .. } | Nack { number, .. } | DeadLetter { number, .. } | Release { number } = &mut command
+        if let Ack { number, .. } | Nack { number, .. } | DeadLetter { number, .. } | Release { number, .. } =
+            &mut command
         {
             *number = redelivery.number;
         }
         state.settled = Some(redelivery.number);
         redelivery.send_command(|_| command);
-        self.control.settle(self.batch.as_deref(), Release { number: self.number });
+        self.control.settle(self.batch.as_deref(), Release { number: self.number, answer: None });
     }
 
     /// Nacks the redelivery that waits for this run, if `is_overdue` returns true for its number.
@@ -266,7 +284,9 @@ impl HandlerRun {
         redelivery.send_command(|number| SubscriberCommand::Nack { number, pause: None, error, answer: None });
     }
 
+    /// Fails the attempt, and so asks work that outlives the handler's future to stop.
     pub(super) fn fail(&self, error: String) {
+        self.slot.mark_overdue();
         self.settle(SubscriberCommand::Nack { number: self.number, pause: None, error, answer: None });
     }
 }

@@ -5,6 +5,7 @@ mod endings;
 mod hung_keys;
 mod kept;
 mod leases;
+mod overdue;
 mod pause;
 mod recalls;
 mod settlements;
@@ -32,6 +33,7 @@ use super::prefetch::SubscriberControl;
 use super::running::Running;
 use super::stream::{StreamEvent, SubscribeStream};
 use crate::error::{Cause, ClientError};
+use crate::message::ReceivedMessage;
 use crate::outage::{OUTAGE_AFTER, OutageLog};
 use crate::routing::{Assignment, Router, StreamId, TopicRef};
 
@@ -69,6 +71,8 @@ pub(super) struct Worker {
     /// The handle that each delivery gets. It also tracks which deliveries the application has taken.
     control: SubscriberControl,
     paused: bool,
+    /// Whether hung handlers hold all slots, which pauses the subscriber too.
+    is_stalled: bool,
     running: Arc<Running>,
     /// For each partition, the offset that follows the highest offset delivered so far.
     delivered_ends: Vec<u64>,
@@ -109,6 +113,7 @@ impl Worker {
             next_number: DeliveryNumber::default(),
             control,
             paused: false,
+            is_stalled: false,
             running,
             delivered_ends: Vec::new(),
             lease_check: LeaseCheck::new(Instant::now()),
@@ -267,10 +272,10 @@ impl Worker {
         let mut unwanted = Vec::new();
         for range in ranges {
             Arrival::unpack(&topic, range, |arrival| {
-                if self.paused { unwanted.push(arrival) } else { self.deliver(stream, arrival, now) }
+                if self.wants(&arrival) { self.deliver(stream, arrival, now) } else { unwanted.push(arrival) }
             })?;
         }
-        if self.paused {
+        if self.is_paused() {
             self.return_arrivals(stream, &unwanted);
         }
         Ok(())
@@ -310,13 +315,27 @@ impl Worker {
         self.by_ack_id.insert(ack_id, number);
 
         let control = Some(self.control.clone());
-        let delivery =
-            Delivery { message, attempt, last_error, number, batch, stream_open, control, generation, run: None };
-        self.note_sign_of_crash(&delivery);
+        let may_have_crashed = self.note_sign_of_crash(number, &message, attempt, &last_error);
+        let run = None;
+        let delivery = Delivery {
+            message,
+            attempt,
+            last_error,
+            may_have_crashed,
+            number,
+            batch,
+            stream_open,
+            control,
+            generation,
+            run,
+        };
 
         // A running handler can adopt only the first message of an ordering key's batch. A later message must be
         // handled again, after the earlier ones.
-        let may_be_adopted = may_be_running && order != pb::KeyOrder::Next && !is_late;
+        self.pass_on(delivery, may_be_running && order != pb::KeyOrder::Next && !is_late);
+    }
+
+    fn pass_on(&self, delivery: Delivery, may_be_adopted: bool) {
         let delivery = if may_be_adopted { self.running.offer(delivery) } else { Some(delivery) };
         if let Some(delivery) = delivery
             && let Err(unwanted) = self.output.send(Ok(delivery))
@@ -326,14 +345,17 @@ impl Worker {
         }
     }
 
-    /// If an earlier attempt of this delivery may have ended in a crash, marks the following deliveries as suspect.
-    fn note_sign_of_crash(&self, delivery: &Delivery) {
-        if delivery.may_have_crashed() {
+    /// If the previous attempt of a delivery may have ended in a crash, marks the following deliveries as suspect, and
+    /// returns true.
+    fn note_sign_of_crash(&self, number: DeliveryNumber, message: &ReceivedMessage, attempt: u32, error: &str) -> bool {
+        let may_have_crashed = self.control.prefetch.silent_nacks.may_have_crashed(message.message_id, attempt, error);
+        if may_have_crashed {
             // The message that caused the crash is among those that the crashed process had prefetched, so the next
             // `outstanding_messages` deliveries are suspect.
-            let until = delivery.number.0 + u64::from(self.settings.outstanding_messages);
+            let until = number.0 + u64::from(self.settings.outstanding_messages);
             self.running.suspect_until.store(until, Ordering::Relaxed);
         }
+        may_have_crashed
     }
 
     /// Records that the message at `offset` was delivered. Returns false if this is certainly its first delivery to
@@ -355,7 +377,7 @@ impl Worker {
 
     /// Logs an outage, and returns its error once it has lasted for the timeout.
     fn timeout_error(&mut self) -> Option<ClientError> {
-        if self.paused {
+        if self.is_paused() {
             return None;
         }
         let error = self.assignment.gave_up(self.settings.leader_timeout.min(OUTAGE_AFTER))?;

@@ -7,7 +7,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_client::{DeadLetterPolicy, Delivery, Message, SubscriptionSpec};
+use quorate_client::{DeadLetterPolicy, Delivery, HandlerSlot, Message, SubscriptionSpec};
 use quorate_proto::v1::Credit;
 use quorate_proto::v1::subscribe_request::Request;
 use tokio::time::{Instant, sleep};
@@ -210,6 +210,46 @@ async fn a_cancelled_handler_that_blocks_its_thread_delays_the_next_message_of_i
     drop(gate);
     wait_until(|| cluster.acknowledged() == 2).await;
     assert_eq!(calls.text(), "+0 -0 +1 -1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_that_holds_the_slot_keeps_its_key_beyond_the_time_limit() {
+    let cluster = FakeCluster::start(1, 1);
+    cluster.order_deliveries();
+    let client = cluster.client(&[1]);
+    client.subscriptions().create(SubscriptionSpec::named("work", TOPIC)).await.unwrap();
+    let publisher = client.publisher(TOPIC).build().await.unwrap();
+    for _ in 0..2 {
+        publisher.publish(Message::new("job")).await.unwrap();
+    }
+
+    let calls = Calls::default();
+    let recorded = calls.clone();
+    let handler = move |job: Delivery| {
+        let calls = recorded.clone();
+        async move {
+            let time = if calls.text().is_empty() { 20 * SECOND } else { Duration::ZERO };
+            calls.record('+', job.message.offset);
+            let slot = HandlerSlot::current();
+            let work = async move {
+                sleep(time).await;
+                calls.record(if job.lease_lost() { '!' } else { '-' }, job.message.offset);
+                drop(slot);
+            };
+            tokio::spawn(work).await
+        }
+    };
+    let mut subscriber = client.subscriber("work").handler_timeout(SECOND).build().await.unwrap();
+    tokio::spawn(async move { subscriber.run(4, handler).await });
+
+    sleep(5 * SECOND).await;
+    assert_eq!(cluster.failures().len(), 1);
+    cluster.end_elsewhere(0);
+    cluster.disconnect(1);
+    sleep(10 * SECOND).await;
+    assert_eq!(calls.text(), "+0");
+    sleep(10 * SECOND).await;
+    assert_eq!(calls.text(), "+0 !0 +1 -1");
 }
 
 async fn wait_for_credit(cluster: &FakeCluster, is_wanted: fn(&Credit) -> bool) {

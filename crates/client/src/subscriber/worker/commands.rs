@@ -1,5 +1,7 @@
 //! Executes the commands that the application sends to the worker, such as acks, nacks and pauses.
 
+use std::time::Duration;
+
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscribe_request::Request;
 use tokio::sync::mpsc;
@@ -8,7 +10,7 @@ use super::Worker;
 use crate::burst::Burst;
 use crate::subscriber::Settled;
 use crate::subscriber::answers::truncate_error;
-use crate::subscriber::in_flight::{Answer, DeliveryNumber, DeliveryRef, InFlightDelivery, SubscriberCommand};
+use crate::subscriber::in_flight::{Answer, DeliveryNumber, DeliveryRef, SubscriberCommand};
 use crate::wire::wire_duration;
 
 impl Worker {
@@ -33,21 +35,23 @@ impl Worker {
                 self.closing = Some(done);
             }
             SubscriberCommand::Pause(paused) => self.set_paused(paused),
+            SubscriberCommand::Stop => {
+                self.assignment.streams_mut().for_each(|stream| stream.end_credit());
+                self.set_paused(true);
+            }
+            SubscriberCommand::LimitHandlers(timeout) => {
+                self.settings.extend_for = timeout;
+                self.settings.cancels_handlers = true;
+            }
+            SubscriberCommand::Abandon => self.abandon(),
             // The command only wakes the worker: the next flush reports the number of taken deliveries.
             SubscriberCommand::Taken => {}
             SubscriberCommand::Extend { number, time, answer } => self.extend_one(number, time, answer),
             SubscriberCommand::Announce { number, answer } => self.announce(number, answer),
             SubscriberCommand::CatchUp { settled: None, done } => done.send(()).unwrap_or_default(),
             SubscriberCommand::CatchUp { settled: Some(number), done } => self.awaited = Some((number, done)),
-            SubscriberCommand::Identify { number, answer } => {
-                let subscription = &self.settings.subscription;
-                let name = |entry: &InFlightDelivery| DeliveryRef {
-                    subscription: subscription.clone(),
-                    ack_id: entry.ack_id.to_string(),
-                };
-                // The caller may have stopped waiting.
-                let _ = answer.send(self.in_flight.get(&number).map(name));
-            }
+            // The caller may have stopped waiting.
+            SubscriberCommand::Identify { number, answer } => _ = answer.send(self.identify(number)),
 
             SubscriberCommand::Ack { number, answer } => self.send_ack_or_nack(number, None, answer),
             SubscriberCommand::Nack { number, pause, error, answer } => {
@@ -59,13 +63,29 @@ impl Worker {
                 let nack = pb::Nack { error: truncate_error(error), dead_letter: true, ..pb::Nack::default() };
                 self.send_ack_or_nack(number, Some(nack), Some(answer));
             }
-            SubscriberCommand::Release { number } => {
+            SubscriberCommand::Release { number, answer } => {
                 // Pausing may already have returned this delivery.
                 if self.in_flight.get(&number).is_none_or(|entry| entry.sent_action.is_none()) {
                     let nack = pb::Nack { untouched: true, ..pb::Nack::default() };
-                    self.send_ack_or_nack(number, Some(nack), None);
+                    self.send_ack_or_nack(number, Some(nack), answer);
                 }
             }
+        }
+    }
+
+    fn identify(&self, number: DeliveryNumber) -> Option<DeliveryRef> {
+        let ack_id = self.in_flight.get(&number)?.ack_id.to_string();
+        Some(DeliveryRef { subscription: self.settings.subscription.clone(), ack_id })
+    }
+
+    /// Has the unsettled deliveries redelivered at once. Ending the streams wouldn't do that for kept leases.
+    fn abandon(&mut self) {
+        let unsettled = self.in_flight.iter().filter(|(_, entry)| entry.sent_action.is_none());
+        let mut numbers: Vec<_> = unsettled.map(|(number, _)| *number).collect();
+        numbers.sort_unstable();
+        for number in numbers {
+            let nack = pb::Nack { pause: Some(wire_duration(Duration::ZERO)), ..pb::Nack::default() };
+            self.send_ack_or_nack(number, Some(nack), None);
         }
     }
 

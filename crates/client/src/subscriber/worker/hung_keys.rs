@@ -27,7 +27,6 @@ impl Worker {
         let attempts_max = self.settings.attempts_max.load(Ordering::Relaxed);
         let is_redelivery = newest != run.number;
 
-        self.free_credit_of(&batch);
         if is_redelivery && attempts_max > 0 {
             self.charge_attempt(newest);
         }
@@ -45,11 +44,18 @@ impl Worker {
         }
     }
 
-    /// Frees the credit of a batch that waits for a hung handler. With little credit, the node could otherwise send
-    /// neither the next attempt nor the key's next message.
-    fn free_credit_of(&mut self, batch: &Arc<Batch>) {
-        for entry in self.in_flight.values_mut() {
-            if entry.holds_credit && entry.batch.as_ref().is_some_and(|other| Arc::ptr_eq(other, batch)) {
+    /// Frees the credit of an overdue delivery and of its batch. With little credit, the node could otherwise send
+    /// neither the next attempt nor another message.
+    pub(super) fn free_credit_of(&mut self, overdue: DeliveryNumber) {
+        let Some(entry) = self.in_flight.get(&overdue) else { return };
+        if !entry.holds_credit && entry.batch.is_none() {
+            return;
+        }
+        let batch = entry.batch.clone();
+        for (number, entry) in &mut self.in_flight {
+            let is_of_batch =
+                batch.as_ref().zip(entry.batch.as_ref()).is_some_and(|(own, other)| Arc::ptr_eq(own, other));
+            if entry.holds_credit && (*number == overdue || is_of_batch) {
                 entry.holds_credit = false;
                 if let Some(stream) = self.assignment.stream_mut(entry.stream) {
                     stream.window.free(entry.bytes);
@@ -61,7 +67,7 @@ impl Worker {
     /// Nacks a redelivery that has used up its time while it waited for the hung handler. The application never took
     /// the redelivery, so the expiry of its lease might not count as an attempt. The worker keeps its in-flight entry,
     /// because the handler may yet acknowledge it.
-    fn charge_attempt(&mut self, number: DeliveryNumber) {
+    pub(super) fn charge_attempt(&mut self, number: DeliveryNumber) {
         let Some(entry) = self.in_flight.get_mut(&number).filter(|entry| !entry.is_lost) else { return };
         entry.revoke(number, &self.control.prefetch);
         let stream = entry.stream;

@@ -16,6 +16,7 @@ use crate::subscriber::Settled;
 use crate::subscriber::answers::settled_from_wire;
 use crate::subscriber::in_flight::{Answer, DeliveryNumber};
 use crate::subscriber::run::cancelled;
+use crate::subscriber::running::HandlerRun;
 use crate::subscriber::stream::ACK_IDS_MAX;
 use crate::wire::wire_duration;
 
@@ -27,7 +28,7 @@ const EXTENSIONS_PER_DEADLINE: u32 = 3;
 /// minimum of 1 s.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The time between checks while nothing is in flight.
+/// The time between checks while nothing is in flight, and no handler runs.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 impl WorkerSettings {
@@ -58,7 +59,8 @@ impl LeaseCheck {
 
 impl Worker {
     pub(super) fn next_lease_check(&self) -> Instant {
-        self.lease_check.at + if self.in_flight.is_empty() { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL }
+        let is_idle = self.in_flight.is_empty() && !self.is_stalled && self.running.slots_in_use() == 0;
+        self.lease_check.at + if is_idle { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL }
     }
 
     pub(super) fn check_leases(&mut self) {
@@ -70,56 +72,73 @@ impl Worker {
         let progress_at = if taken == self.lease_check.taken { self.lease_check.progress_at } else { now };
         self.lease_check = LeaseCheck { at: now, taken, progress_at };
         self.supervise_handlers(now);
+        self.mark_expired(now);
         self.extend(now);
     }
 
-    /// Logs the lost leases of running handlers, and enforces their time limit.
     fn supervise_handlers(&mut self, now: Instant) {
-        for run in self.running.all() {
-            let Some((task, start)) = run.task.get() else { continue };
-            if run.settled().is_some() {
-                // The run is settled but hasn't ended: a handler that blocks its thread survives its cancellation. A
-                // redelivery must not wait for that handler forever.
-                if self.settings.hang_timeout().is_some_and(|limit| now >= *start + limit) {
-                    let waited = |number| self.in_flight.get(&number).map(|entry| now - entry.since);
-                    run.fail_redelivery(|number| waited(number) >= Some(self.settings.ack_deadline));
-                }
-                continue;
+        let runs = self.running.all();
+        for run in &runs {
+            self.supervise_handler(run, now);
+        }
+        self.stall_if_all_hung(runs.iter().filter(|run| run.slot.is_hung() && run.holds_slot()).count());
+    }
+
+    /// Logs the lost lease of a running handler, and enforces its time limit.
+    fn supervise_handler(&mut self, run: &HandlerRun, now: Instant) {
+        let Some((task, start)) = run.task.get() else { return };
+        if task.is_finished() && run.slot.note_abandoned(now) {
+            self.supervise_hung(run);
+        }
+        if run.settled().is_some() {
+            // The run is settled but hasn't ended: a handler that blocks a thread survives its cancellation. A
+            // redelivery must not wait for that handler forever.
+            if self.settings.hang_timeout().is_some_and(|limit| now >= *start + limit) {
+                let waited = |number| self.in_flight.get(&number).map(|entry| now - entry.since);
+                run.fail_redelivery(|number| waited(number) >= Some(self.settings.ack_deadline));
             }
+            return;
+        }
 
-            let Some(first) = self.in_flight.get_mut(&run.number) else { continue };
-            let newest = run.newest();
-            let keep_until = first.keep_until;
-            first.is_lost |= newest != run.number;
-            if first.is_lost && !std::mem::replace(&mut first.is_loss_logged, true) {
-                let subscription = &self.settings.subscription;
-                let message_id = run.message_id;
-                warn!(subscription, %message_id, "a handler has lost its lease; another worker may get its message");
-            }
+        let Some(first) = self.in_flight.get_mut(&run.number) else { return };
+        let newest = run.newest();
+        let keep_until = first.keep_until;
+        first.is_lost |= newest != run.number;
+        if first.is_lost && !std::mem::replace(&mut first.is_loss_logged, true) {
+            let subscription = &self.settings.subscription;
+            let message_id = run.message_id;
+            warn!(subscription, %message_id, "a handler has lost its lease; another worker may get its message");
+        }
 
-            let (Some(limit), Some(entry)) = (self.settings.hang_timeout(), self.in_flight.get_mut(&newest)) else {
-                continue;
-            };
-            // A redelivery that waits for an overdue handler gets as much time as a new handler would, counted from its
-            // arrival.
-            let is_overdue = !run.holds_slot() || (run.is_ordered() && entry.since >= *start + limit);
-            let since = if is_overdue && newest != run.number { entry.since } else { *start };
-            entry.extend_until = Some(since + limit).max(keep_until).max(entry.keep_until);
+        let (Some(limit), Some(entry)) = (self.settings.hang_timeout(), self.in_flight.get_mut(&newest)) else {
+            return;
+        };
+        // A redelivery that waits for an overdue handler gets as much time as a new handler would, counted from its
+        // arrival.
+        let is_overdue = !run.holds_slot() || run.slot.is_hung() || (run.is_ordered() && entry.since >= *start + limit);
+        let since = if is_overdue && newest != run.number { entry.since } else { *start };
+        entry.extend_until = Some(since + limit).max(keep_until).max(entry.keep_until);
 
-            if entry.extend_until > Some(now) {
-                self.lease_check.progress_at = now;
-            } else if self.settings.cancels_handlers {
-                run.fail(cancelled(limit));
-                task.abort();
-            } else if self.running.free_slot(&run) {
-                let subscription = &self.settings.subscription;
-                let message_id = run.message_id;
-                warn!(subscription, %message_id, "a handler has outlasted extend_for; another worker may get its message");
-            } else if run.is_ordered() {
-                self.supervise_hung_key(&run, newest, limit);
-            } else if !run.holds_slot() && newest != run.number {
-                // The handler may never end, so the redelivery gets a second call of the handler, which may succeed.
-                self.running.forget(&run);
+        if entry.extend_until > Some(now) {
+            self.lease_check.progress_at = now;
+        } else if self.settings.cancels_handlers {
+            run.fail(cancelled(limit));
+            task.abort();
+        } else {
+            self.supervise_overdue(run, newest, limit);
+        }
+    }
+
+    /// Marks the leases that have run out after their last automatic extension, because the node sends no notice. The
+    /// lease of a handler of `run` is left to `supervise_handler`.
+    fn mark_expired(&mut self, now: Instant) {
+        if self.settings.extend_for.is_zero() || self.running.has_handlers.load(Ordering::Relaxed) {
+            return;
+        }
+        for (number, entry) in self.in_flight.iter_mut().filter(|(_, it)| it.sent_action.is_none() && !it.is_lost) {
+            let expiry = entry.extend_until.map(|until| until + self.settings.ack_deadline);
+            if expiry.is_some() && expiry.max(entry.keep_until) <= Some(now) {
+                entry.revoke(*number, &self.control.prefetch);
             }
         }
     }

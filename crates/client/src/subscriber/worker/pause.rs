@@ -17,12 +17,26 @@ use crate::subscriber::stream::ACK_IDS_MAX;
 impl Worker {
     /// Returns true if the worker opens streams and grants credit.
     pub(super) fn is_fetching(&self) -> bool {
-        self.closing.is_none() && !self.paused
+        self.closing.is_none() && !self.is_paused()
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.paused || self.is_stalled
+    }
+
+    /// A stalled subscriber still keeps the redeliveries of its running messages, whose handlers may yet succeed.
+    pub(super) fn wants(&self, arrival: &Arrival) -> bool {
+        let is_running = || arrival.order != pb::KeyOrder::Next && self.running.has(arrival.message.message_id);
+        !self.paused && (!self.is_stalled || is_running())
     }
 
     pub(super) fn set_paused(&mut self, paused: bool) {
         self.paused = paused;
-        if paused {
+        self.apply_pause();
+    }
+
+    pub(super) fn apply_pause(&mut self) {
+        if self.is_paused() {
             return self.return_prefetched();
         }
         // Failures from before the pause must not count towards the timeout.
