@@ -7,7 +7,6 @@ import pytest
 from waiting import until
 
 from quorate import Client, v1
-from quorate._consumer_name import default_consumer_name
 
 
 @pytest.mark.parametrize("name", [None, "loader"])
@@ -22,11 +21,8 @@ def test_a_consumer_is_listed_with_its_name_and_figures(client: Client, jobs: No
         until(lambda: consumers() == [(name or f"{socket.gethostname()}:{os.getpid()}", 1)])
 
 
-def test_a_consumer_name_has_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(socket, "gethostname", lambda: "\n" + "ä" * 100)
-    assert default_consumer_name().endswith(f"ä:{os.getpid()}")
-    for name in (default_consumer_name(), "a" * 128):
-        Client(consumer_name=name).close()
+def test_a_consumer_name_has_limits() -> None:
+    Client(consumer_name="a" * 128).close()
     for name in ("a" * 129, "a\n"):
         with pytest.raises(ValueError, match="consumer_name"):
             Client(consumer_name=name)

@@ -1,4 +1,5 @@
 import asyncio
+import contextvars
 import subprocess
 import sys
 import threading
@@ -151,6 +152,63 @@ def test_blocking_handlers_run_concurrently_and_may_use_the_client(client: Clien
 
     subscriber.run(handle, concurrency=3)
     assert outcomes == [("jobs", Settled.DONE)] * 3
+
+
+def test_a_blocking_client_runs_coroutines_on_one_loop_with_the_callers_context(client: Client, jobs: None) -> None:
+    seen: list[tuple[str, object]] = []
+    tenant = contextvars.ContextVar[str]("tenant")
+    tenant.set("ann")
+
+    async def handle(job: Delivery) -> None:
+        await asyncio.sleep(0)
+        seen.append((tenant.get(), asyncio.get_running_loop()))
+        subscriber.stop()
+
+    def return_coroutine(job: Delivery) -> object:
+        return handle(job)
+
+    for handler in (handle, return_coroutine):
+        publish(client, 1)
+        subscriber = client.subscriber("workers")
+        subscriber.run(handler)
+    assert seen == [("ann", seen[0][1])] * 2
+    assert status(client, "workers", "acknowledged_total") == 2
+
+
+def test_a_message_stays_until_its_subscriber_closes_even_without_a_reference(client: Client, jobs: None) -> None:
+    publish(client, 3)
+    with client.subscriber("workers") as deliveries:
+        next(deliveries)
+        kept = next(deliveries)
+        assert next(deliveries).ack() == Settled.DONE
+        assert status(client, "workers", "in_flight_messages") == 2
+    assert (kept.lease_lost, kept.ack()) == (True, Settled.LEASE_LOST)
+    assert next(client.subscriber("workers")).ack() == Settled.DONE
+
+
+def test_a_delivery_learns_that_its_extensions_have_ended(client: Client, jobs: None) -> None:
+    client.subscriptions.update("workers", ack_deadline=1, retry=3_600)
+    publish(client, 1)
+    with client.subscriber("workers", extend_for=0.5) as deliveries:
+        job = next(deliveries)
+        until(lambda: job.lease_lost)
+
+
+def test_the_end_of_an_event_loop_costs_waiting_messages_no_attempt(client: Client, jobs: None) -> None:
+    async def leave_running() -> None:
+        started = asyncio.Event()
+
+        async def handle(_: AsyncDelivery) -> None:
+            started.set()
+            await asyncio.Event().wait()
+
+        run = asyncio.create_task(AsyncClient().subscriber("workers").run(handle, concurrency=1))
+        await started.wait()
+        assert not run.done()
+
+    publish(client, 20)
+    asyncio.run(leave_running())
+    assert attempts(client, 20) == {0: 2} | dict.fromkeys(range(1, 20), 1)
 
 
 def test_a_subscriber_follows_added_partitions_and_ends_with_its_subscription(client: Client, jobs: None) -> None:

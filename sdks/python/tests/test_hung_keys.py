@@ -1,8 +1,8 @@
 """A handler without a timeout that hangs in an ordered subscription."""
 
 import asyncio
-import functools
 import threading
+from queue import Queue
 from typing import Any
 
 import pytest
@@ -29,17 +29,19 @@ class HangsOnce:
 
     def __init__(self) -> None:
         self.events: list[str] = []
+        self.attempts: list[int] = []
         self.may_end = asyncio.Event()
         self.may_end.set()
 
     async def handle(self, job: AsyncDelivery) -> None:
         self.events.append(job.text)
+        self.attempts.append(job.attempt)
         if len(self.events) > 1:
             return
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
-            self.events.append(f"cancelled in attempt {job._lease.wire.delivery_attempt}")
+            self.events.append("cancelled")
             await self.may_end.wait()
             self.events.append("ended")
 
@@ -51,7 +53,7 @@ async def test_a_hung_coroutine_is_cancelled_after_the_last_attempt(client: Clie
     handler = HangsOnce()
     async with working(handler.handle):
         assert await asyncio.to_thread(outcome, client) == (1, 1)
-    assert handler.events == ["first", f"cancelled in attempt {attempts}", "ended", "next"]
+    assert handler.events == ["first", "cancelled", "ended", "next"]
     assert texts(client, "failed") == ["first"]
 
 
@@ -61,7 +63,8 @@ async def test_without_a_limit_a_hung_coroutine_is_cancelled_after_one_further_a
     handler = HangsOnce()
     async with working(handler.handle):
         assert await asyncio.to_thread(outcome, client) == (2, 0)
-    assert handler.events == ["first", "cancelled in attempt 2", "ended", "first", "next"]
+    assert handler.events == ["first", "cancelled", "ended", "first", "next"]
+    assert handler.attempts[:2] == [1, 2]
 
 
 @on_event_loop
@@ -71,7 +74,7 @@ async def test_a_key_goes_on_only_once_its_cancelled_call_has_ended(client: Clie
     handler.may_end.clear()
     async with working(handler.handle):
         await asyncio.to_thread(overtake_next, client)
-        assert handler.events == ["first", "cancelled in attempt 1", "other"]
+        assert handler.events == ["first", "cancelled", "other"]
         handler.may_end.set()
         assert await asyncio.to_thread(outcome, client) == (2, 1)
     assert handler.events[3:] == ["ended", "next"]
@@ -92,11 +95,11 @@ async def test_a_hung_coroutine_is_cancelled_when_its_message_has_ended_elsewher
     first = next(client.reader("jobs")).message_id
     handler = HangsOnce()
     async with working(handler.handle):
-        await eventually(lambda: "hangs in message" in caplog.text)
+        await eventually(lambda: "has outlasted extend_for" in caplog.text)
         assert handler.events == ["first"]
         await eventually(lambda: client.messages.cancel("workers", first))
         await eventually(lambda: "next" in handler.events)
-    assert handler.events == ["first", "cancelled in attempt 1", "ended", "next"]
+    assert handler.events == ["first", "cancelled", "ended", "next"]
 
 
 @on_event_loop
@@ -106,10 +109,10 @@ async def test_a_hung_coroutine_is_cancelled_when_a_seek_brings_its_message_back
     create_queue(client, 3, retry=3_600)
     handler = HangsOnce()
     async with working(handler.handle):
-        await eventually(lambda: "hangs in message" in caplog.text)
+        await eventually(lambda: "has outlasted extend_for" in caplog.text)
         await asyncio.to_thread(client.subscriptions.seek, "workers", "earliest")
         await eventually(lambda: "next" in handler.events)
-    assert handler.events == ["first", "cancelled in attempt 1", "ended", "first", "next"]
+    assert handler.events == ["first", "cancelled", "ended", "first", "next"]
 
 
 def test_a_hung_thread_keeps_its_key_after_the_last_attempt(client: Client) -> None:
@@ -129,26 +132,24 @@ def test_a_hung_thread_keeps_its_key_after_the_last_attempt(client: Client) -> N
     assert finished == ["other", "first", "next"]
 
 
-@on_event_loop
-async def test_a_hung_task_of_a_bus_frees_its_key(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    events = asyncio.Queue[str]()
+def test_a_thread_of_a_bus_keeps_its_key_beyond_its_timeout(client: Client) -> None:
+    finished = Queue[str]()
+    may_end = threading.Event()
 
-    async def handle(data: str) -> None:
-        try:
-            if data == "first":
-                await asyncio.Event().wait()
-        finally:
-            events.put_nowait(data)
+    def handle(data: str) -> None:
+        if data == "first":
+            may_end.wait(TIMEOUT)
+        finished.put(data)
 
-    async with AsyncClient() as aio:
-        # A bus has no options for these two times, whose defaults would take over an hour.
-        monkeypatch.setattr(aio, "subscriber", functools.partial(aio.subscriber, extend_for=0))
-        bus = aio.bus("shop", "mailer", ordered_tasks=["mail"])
-        for data in ("first", "next"):
-            await bus.submit_task("mail", data, key="ann")
-        for subscription in client.subscriptions.list("shop.tasks"):
-            client.subscriptions.update(subscription.name, ack_deadline=ACK_DEADLINE)
-
-        bus.register_task_handler("mail", handle, attempts=1)
-        async with bus:
-            assert [await events.get(), await events.get()] == ["first", "next"]
+    bus = client.bus("shop", "mailer", ordered_tasks=["mail"])
+    for data in ("first", "next"):
+        bus.submit_task("mail", data, key="ann")
+    [subscription] = (it.name for it in client.subscriptions.list("shop.tasks"))
+    bus.register_task_handler("mail", handle, attempts=1, timeout=2)
+    with bus:
+        until(lambda: status(client, subscription, "dead_lettered_total"))
+        until(lambda: status(client, subscription, "in_flight_messages"))
+        bus.submit_task("mail", "other", key="bob")
+        assert finished.get(timeout=TIMEOUT) == "other"
+        may_end.set()
+        assert [finished.get(timeout=TIMEOUT) for _ in range(2)] == ["first", "next"]

@@ -45,9 +45,9 @@ async def eventually(condition: Callable[[], object]) -> None:
     await asyncio.to_thread(until, condition)
 
 
-def has_redelivery(job: AsyncDelivery) -> bool:
-    """Returns true once the handler's result would settle the second attempt."""
-    return job._lease.wire.delivery_attempt == 2
+def has_redelivery(caplog: pytest.LogCaptureFixture) -> bool:
+    """Returns true once the handler's result would settle the second attempt. Only then does the SDK log the loss."""
+    return "has lost its lease" in caplog.text
 
 
 def outcome(client: Client, subscription: str = "workers") -> tuple[int, int]:
@@ -76,7 +76,7 @@ async def test_a_long_job_runs_once_and_is_acknowledged(
 
     async with working(block if in_thread else wait, subscription, extend_for=3):
         assert await asyncio.to_thread(outcome, client, subscription) == (1, 0)
-    assert attempts == [1] and "hangs in message" in caplog.text
+    assert attempts == [1] and "has outlasted extend_for" in caplog.text
 
 
 @pytest.mark.parametrize("retry", [0, 3_600])
@@ -89,7 +89,7 @@ async def test_a_late_ack_counts_with_or_without_a_redelivery(
     outcomes = asyncio.Queue[Settled]()
 
     async def handle(job: AsyncDelivery) -> None:
-        await eventually(lambda: "hangs in message" in caplog.text if retry else has_redelivery(job))
+        await eventually(lambda: "has outlasted extend_for" in caplog.text if retry else has_redelivery(caplog))
         outcomes.put_nowait(await job.ack())
 
     async with working(handle):
@@ -98,10 +98,7 @@ async def test_a_late_ack_counts_with_or_without_a_redelivery(
 
 
 @on_event_loop
-async def test_a_hung_coroutine_frees_its_slot_and_credit_up_to_a_limit_and_ends_with_the_worker(
-    client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr("quorate._worker._FREED_SLOTS_MAX", 1)
+async def test_a_hung_coroutine_frees_its_slot_and_credit_and_ends_with_the_worker(client: Client) -> None:
     client.subscriptions.update("workers", retry=3_600)
     publish(client, 3)
     unfinished: list[str] = []
@@ -114,16 +111,14 @@ async def test_a_hung_coroutine_frees_its_slot_and_credit_up_to_a_limit_and_ends
             unfinished.remove(job.text)
 
     async with working(handle, outstanding_messages=1):
-        await eventually(lambda: "0 of 1 slots are left" in caplog.text)
-        await asyncio.sleep(0.5)
-        assert unfinished == ["0", "1"]
+        await eventually(lambda: unfinished == ["0", "1", "2"])
     assert unfinished == []
 
 
 @pytest.mark.parametrize("hangs", [True, False])
 @on_event_loop
 async def test_a_coroutine_that_hangs_or_fails_late_leaves_its_message_the_next_attempt(
-    client: Client, hangs: bool
+    client: Client, hangs: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     publish(client, 1)
     attempts = []
@@ -131,7 +126,7 @@ async def test_a_coroutine_that_hangs_or_fails_late_leaves_its_message_the_next_
     async def handle(job: AsyncDelivery) -> None:
         attempts.append(job.attempt)
         if job.attempt == 1:
-            await (asyncio.Event().wait() if hangs else eventually(lambda: has_redelivery(job)))
+            await (asyncio.Event().wait() if hangs else eventually(lambda: has_redelivery(caplog)))
             raise ConnectionError
 
     async with working(handle):
@@ -163,13 +158,13 @@ async def test_a_job_that_never_ends_becomes_a_dead_letter(
     assert len(attempts) == calls
 
 
-def test_a_thread_that_stops_at_a_lost_lease_acknowledges_nothing(client: Client) -> None:
+def test_a_thread_that_stops_at_a_lost_lease_acknowledges_nothing(client: Client, caplog: pytest.LogCaptureFixture) -> None:
     publish(client, 1)
     attempts = Queue[int]()
 
     def handle(job: Delivery) -> None:
         if job.attempt == 1:
-            until(lambda: has_redelivery(job._inner) and job.lease_lost)
+            until(lambda: has_redelivery(caplog) and job.lease_lost)
         attempts.put(job.attempt)
 
     with running(client.subscriber("workers", extend_for=0), handle):

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, running, status, until
 
-from quorate import AsyncClient, Client, Delivery, QuorateError, _requests
+from quorate import AsyncClient, Client, Delivery, QuorateError, _requests, v1
 from quorate.testing import DevCluster
 
 
@@ -24,6 +24,11 @@ def node() -> Iterator[DevCluster]:
         yield node
 
 
+def leader_in_map(client: Client) -> int:
+    [topic] = client.call(v1.GetClusterRequest(), v1.GetClusterResponse).cluster.topics
+    return topic.partitions[0].leader_node_id
+
+
 def test_one_address_is_enough_and_messages_avoid_a_partition_without_a_leader() -> None:
     with DevCluster(3) as cluster, cluster.client() as admin:
         admin.topics.create("jobs", partitions=3, replication_factor=1)
@@ -33,7 +38,7 @@ def test_one_address_is_enough_and_messages_avoid_a_partition_without_a_leader()
             cluster.cli("dev", "kill", str(nodes[0]))
             assert client.subscriptions.list() == []
             client.publish("jobs", "x", partition=next(at for at, it in enumerate(nodes) if it != nodes[0]))
-            until(lambda: not client._inner._cluster.leader("jobs", 0))
+            until(lambda: not leader_in_map(client))
             assert 0 not in {client.publish("jobs", "x").partition for _ in range(6)}
 
 
@@ -48,7 +53,7 @@ def test_a_handler_keeps_its_message_through_a_restart(node: DevCluster, caplog:
         client.publish("jobs", "long")
         job = seen.get(timeout=TIMEOUT)
         node.cli("dev", "kill", "all")
-        until(lambda: "has lost the lease" in caplog.text)
+        until(lambda: "has lost its lease" in caplog.text)
         assert job.lease_lost
         node.cli("dev", "restart", "all")
         until(lambda: not job.lease_lost)
@@ -73,7 +78,7 @@ async def test_workers_wait_out_an_outage_or_say_that_they_stop(
         bus = late.bus("shop", "mailer", start_timeout=math.inf)
         bus.register_task_handler("mail", seen.put)
         runs = [asyncio.create_task(it) for it in (stopped.run(print), worker.run(seen.put), bus.run())]
-        lines = ("patient has been reconnecting", "impatient has stopped", "workers has been", "bus shop has been")
+        lines = [f'waiting for the cluster name="{it}"' for it in ("patient", "workers", "shop")] + ["has stopped"]
         await asyncio.to_thread(until, lambda: all(line in caplog.text for line in lines))
         stopped.stop()
         await runs[0]
@@ -120,7 +125,7 @@ def test_the_clients_timeout_replaces_the_defaults_of_requests_and_of_publishing
     node: DevCluster, options: dict[str, Any], seconds: tuple[float, float]
 ) -> None:
     with Client(node.servers, **options) as client:
-        assert (client._inner._cluster.timeout, client._inner._publish_timeout) == seconds
+        assert (client._inner._core.timeout, client._inner._publish_timeout) == seconds
 
 
 @on_event_loop

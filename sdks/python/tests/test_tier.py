@@ -1,15 +1,13 @@
 """Topics with local retention."""
 
+import os
 from collections.abc import Iterator
-from typing import Any
 
-import grpc
 import pytest
+from proxy import RefusalError, proxies
 from waiting import attempts, fails, publish, texts, until
 
 from quorate import Client, Compaction, LocalRetention, v1
-from quorate._connections import read
-from quorate._errors import error_for
 
 
 def test_local_retention_is_set_changed_and_removed(client: Client) -> None:
@@ -41,19 +39,18 @@ def test_messages_stay_readable_in_the_tier(client: Client) -> None:
     assert attempts(client, 3).keys() == {0, 1, 2}
 
 
-def test_readers_and_subscribers_outlast_an_outage(client: Client, jobs: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_readers_and_subscribers_outlast_an_outage(client: Client, jobs: None) -> None:
     failures: Iterator[bool] = iter([])
 
-    async def read_or_fail(call: Any) -> Any:
-        if next(failures, False):
-            raise error_for("TIER_UNAVAILABLE", "the store fails", grpc.StatusCode.UNAVAILABLE.value[0])
-        return await read(call)
+    def fail(_node: int, method: str, _request: bytes, response: bytes) -> bytes:
+        if method in ("Read", "Subscribe") and next(failures, False):
+            raise RefusalError("TIER_UNAVAILABLE")
+        return response
 
     for number in range(3):
         client.publish("jobs", number)
-    monkeypatch.setattr("quorate._reader.read", read_or_fail)
-    monkeypatch.setattr("quorate._consumer.read", read_or_fail)
-    failures = iter([False, True, True])
-    assert (texts(client, "jobs"), list(failures)) == (["0", "1", "2"], [])
-    failures = iter([True, True])
-    assert (set(attempts(client, 3)), list(failures)) == ({0, 1, 2}, [])
+    with proxies([os.environ["QUORATE_SERVER"]], fail) as servers, Client(servers) as proxied:
+        failures = iter([False, True, True])
+        assert (texts(proxied, "jobs"), list(failures)) == (["0", "1", "2"], [])
+        failures = iter([True, True])
+        assert (set(attempts(proxied, 3)), list(failures)) == ({0, 1, 2}, [])

@@ -139,7 +139,7 @@ async def test_a_coroutine_is_cancelled_at_its_timeout(
             subscriber.stop()
 
         await subscriber.run(handle, concurrency=1, timeout=0.5)
-    assert "not done within" in caplog.text
+    assert "the handler was cancelled after 500ms" in caplog.text
 
 
 def test_a_hung_thread_is_reported_and_its_message_never_runs_twice(
@@ -160,7 +160,7 @@ def test_a_hung_thread_is_reported_and_its_message_never_runs_twice(
         assert seen.get(timeout=TIMEOUT).lease_lost
         assert seen.get(timeout=TIMEOUT).text == "good"
         finish.set()
-    assert "hangs in message" in caplog.text
+    assert "a handler is hung" in caplog.text
 
 
 def test_a_worker_whose_slots_are_all_hung_leaves_its_messages_to_others(client: Client, jobs: None) -> None:

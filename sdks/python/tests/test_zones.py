@@ -3,19 +3,19 @@
 import asyncio
 import json
 import re
+import socket
 import urllib.request
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
+from proxy import RefusalError, proxies
 from waiting import fails, on_event_loop, until
 
-from quorate import AsyncClient, AsyncReader, Client, QuorateError, _zone, v1
-from quorate._cluster import Cluster
-from quorate._errors import error_for
+from quorate import AsyncClient, AsyncReader, Client, QuorateError, v1
 from quorate.testing import DevCluster
 
 # The balancer would undo two leaderships on one node.
@@ -71,41 +71,27 @@ def zones() -> Iterator[Zones]:
         yield zones
 
 
-@pytest.fixture(autouse=True)
-def quick_checks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_zone, "_LAG_SECONDS_MAX", 0.5)
-
-
 class Fault:
     """Changes what a client sees of node 2. The replica is "behind" at offset 0, "cut off" or "failing"."""
 
-    def __init__(self, zones: Zones, aio: AsyncClient, kind: str) -> None:
-        self.kind, self._address, self._open = kind, zones.cluster.servers[1], aio._cluster.stream
-        aio._cluster.stream = self._stream
+    def __init__(self, kind: str) -> None:
+        self.kind = kind
 
-    @asynccontextmanager
-    async def _stream(
-        self, request: Any, response_type: Any, backoff: Any, prefer: Any = None, *, is_repeatable: bool = True
-    ) -> AsyncIterator[Any]:
-        async with self._open(request, response_type, backoff, prefer, is_repeatable=is_repeatable) as call:
-            if isinstance(request, v1.ReadRequest) and prefer == self._address:
-                read = call.read
-                call.read = lambda: self._read(request, read)
-            yield call
-
-    async def _read(self, request: v1.ReadRequest, read: Any) -> Any:
-        response = await read()
-        if self.kind == "cut off" and not request.consistency:
-            raise error_for("NO_LEADER", "cut off")
-        if not self.kind or not request.consistency:
+    def change(self, index: int, method: str, request: bytes, response: bytes) -> bytes | None:
+        if (index, method) != (1, "Read") or not self.kind:
+            return response
+        if v1.ReadRequest.FromString(request).consistency != v1.Consistency.CONSISTENCY_LOCAL:
+            if self.kind == "cut off":
+                raise RefusalError("NO_LEADER")
             return response
         if self.kind == "failing":
-            raise error_for("CORRUPT_LOG", "damaged")
-        while not response.HasField("end"):
-            response = await read()
+            raise RefusalError("CORRUPT_LOG")
+        decoded = v1.ReadResponse.FromString(response)
+        if not decoded.HasField("end"):
+            return None
         if self.kind == "behind":
-            response.end.end_offset = 0
-        return response
+            decoded.end.end_offset = 0
+        return decoded.SerializeToString()
 
 
 def everything(client: Client, **options: Any) -> list[tuple[int, int]]:
@@ -128,26 +114,20 @@ def test_only_the_zones_node_serves(zones: Zones) -> None:
 def test_a_misspelt_zone_is_logged(zones: Zones, caplog: pytest.LogCaptureFixture) -> None:
     with zones.cluster.client() as client:
         assert everything(client, zone="Z2") == everything(client)
-    assert caplog.text.count("no node is in zone 'Z2'; the zones are ['z1', 'z2', 'z3']") == 1
+    assert caplog.text.count('no node is in zone "Z2"; the zones are {"z1", "z2", "z3"}') == 1
 
 
-@pytest.mark.parametrize("obstacle", ["draining", "shared address", "no address"])
-def test_an_unavailable_node_is_skipped(
-    zones: Zones, obstacle: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    merge = Cluster._merge
+def test_a_node_that_the_client_cannot_reach_is_skipped(zones: Zones, caplog: pytest.LogCaptureFixture) -> None:
+    # A socket that is bound, but doesn't listen, refuses connections.
+    closed = socket.socket()
+    closed.bind(("127.0.0.1", 0))
 
-    def change(cluster: Cluster, new: v1.ClusterMap) -> None:
-        if obstacle == "draining":
-            new.nodes[1].draining = True
-        else:
-            new.nodes[1].address = new.nodes[2].address if obstacle == "shared address" else ""
-        merge(cluster, new)
+    def misdirect(_index: int, _method: str, _request: bytes, response: bytes) -> bytes:
+        return response.replace(zones.cluster.servers[1].encode(), b"127.0.0.1:%d" % closed.getsockname()[1])
 
-    monkeypatch.setattr(Cluster, "_merge", change)
-    with zones.cluster.client() as client:
+    with closed, proxies(zones.cluster.servers[::2], misdirect) as servers, Client(servers) as client:
         assert everything(client, zone="z2") == everything(client)
-    assert "no node in zone 'z2' is available directly" in caplog.text
+    assert 'no node in zone "z2" is available directly' in caplog.text
 
 
 def test_wrong_requests_fail_as_without_a_zone(zones: Zones) -> None:
@@ -162,20 +142,17 @@ def test_wrong_requests_fail_as_without_a_zone(zones: Zones) -> None:
             everything(client, zone="z2", partitions=[2])
 
 
-@on_event_loop
-async def test_a_stale_replica_does_not_shorten_a_read(zones: Zones) -> None:
-    async with zones.cluster.async_client() as aio:
-        expected = [it.offset async for it in aio.reader("log", stop_at_end=True)]
-        Fault(zones, aio, "behind")
-        assert sorted([it.offset async for it in aio.reader("log", stop_at_end=True, zone="z2")]) == sorted(expected)
+def test_a_stale_replica_does_not_shorten_a_read(zones: Zones) -> None:
+    with proxies(zones.cluster.servers, Fault("behind").change) as servers, Client(servers) as client:
+        assert everything(client, zone="z2") == everything(client)
 
 
 @pytest.mark.parametrize("kind", ["behind", "cut off", "failing"])
 @on_event_loop
 async def test_a_reader_leaves_a_bad_replica_and_returns(zones: Zones, kind: str) -> None:
-    async with zones.cluster.async_client() as aio:
-        fault = Fault(zones, aio, kind)
-        async with aio.reader("log", start="latest", zone="z2") as reader:
+    fault = Fault(kind)
+    with proxies(zones.cluster.servers, fault.change) as servers:
+        async with AsyncClient(servers) as aio, aio.reader("log", start="latest", zone="z2") as reader:
             await zones.read_until_served_by(LEADERS, aio, reader)
             fault.kind = ""
             await zones.read_until_served_by([2, 2], aio, reader)

@@ -1,38 +1,42 @@
 """A message from a subscription, and the ways to settle it."""
 
-import asyncio
+import enum
+from collections.abc import Awaitable
+from typing import Literal, Self
 
-from . import v1
-from ._consumer import Consumer
+from . import _core
 from ._errors import check_range, truncate
-from ._message import ReceivedMessage, Seconds, duration, seconds
-from ._subscribe_stream import Lease, Settled
+from ._message import ReceivedMessage, Seconds, seconds
+from ._sync import _blocking
 
-ERROR_BYTES_MAX = 512
+_ERROR_BYTES_MAX = 512
+
+Outcome = Literal["ack", "nack", "dead_letter", "release"]
 
 
-class AsyncDelivery(ReceivedMessage):
-    """A message from a subscription. Only the first call that settles it counts; later ones return its outcome.
+class Settled(enum.Enum):
+    """The outcome of an ack or a nack."""
 
-    Attributes:
-        attempt: 1 for the first delivery.
-        last_error: The error of the message's last nack, if any.
-    """
+    DONE = "done"
+    """It took effect. An acknowledged message is never delivered again."""
+    ALREADY_SETTLED = "already settled"
+    """The message was acknowledged or dead-lettered before."""
+    LEASE_LOST = "lease lost"
+    """Nothing changed: the message was or will be redelivered."""
+    SEEKED = "seeked"
+    """Nothing changed: the subscription was moved after the delivery."""
 
-    # It comes from `quorate.testing`, so no broker knows it.
-    _is_fake = False
-    _is_transacted = False
-    # The handler has outlasted `extend_for`.
-    _is_overdue = False
-    # It has since read `lease_lost`, so it may return without having done its work.
-    _may_have_quit = False
 
-    def __init__(self, consumer: Consumer, lease: Lease) -> None:
-        super().__init__(lease.wire.message)
-        self.attempt = lease.wire.delivery_attempt
-        self.last_error = lease.wire.last_error
-        self.subscription = consumer.name
-        self._consumer, self._lease = consumer, lease
+class BaseDelivery(ReceivedMessage):
+    # Only a delivery from `quorate.testing` has none.
+    _core: _core.Delivery | None = None
+
+    def __init__(self, delivered: _core.Delivered, subscription: str, subscriber: object) -> None:
+        message, self.attempt, self.last_error, self._core = delivered
+        super().__init__(message)
+        self.subscription = subscription
+        # A subscriber that is dropped returns its messages.
+        self._subscriber = subscriber
 
     @property
     def lease_lost(self) -> bool:
@@ -40,34 +44,50 @@ class AsyncDelivery(ReceivedMessage):
 
         Before a time limit, a redelivery to `run` makes it false.
         """
-        if self._is_overdue:
-            self._may_have_quit = True
-            return True
-        return not self._lease.is_valid()
+        assert self._core
+        return self._core.lease_lost
+
+    def _settle(self, action: Outcome, error: str = "", delay: float | None = None) -> Awaitable[str]:
+        """Sends the request at once. The awaitable gives a value of `Settled`."""
+        assert self._core
+        return self._core.settle(action, error, delay)
+
+
+class AsyncDelivery(BaseDelivery):
+    """A message from a subscription. Only the first call that settles it counts; later ones return its outcome.
+
+    Attributes:
+        attempt: 1 for the first delivery.
+        last_error: The error of the message's last nack, if any.
+    """
 
     async def ack(self) -> Settled:
         """Acknowledges the message, and waits until that is durable."""
-        return await self._settle(None)
+        return Settled(await self._settle("ack"))
 
     async def nack(self, error: str = "", *, delay: Seconds | None = None) -> Settled:
         """Counts a failed attempt. The next one follows after `delay`, or as the retry policy says."""
-        check_range("delay", seconds(delay or 0, "delay"), 0, 12 * 3600)
-        nack = v1.Nack(error=truncate(error, ERROR_BYTES_MAX), pause=duration(delay))
-        return await self._settle(nack)
+        backoff = None if delay is None else seconds(delay, "delay")
+        check_range("delay", backoff or 0, 0, 12 * 3600)
+        return Settled(await self._settle("nack", truncate(error, _ERROR_BYTES_MAX), backoff))
 
     async def dead_letter(self, error: str = "") -> Settled:
         """Moves the message to the dead-letter topic without further attempts. Without such a topic, this is a nack."""
-        nack = v1.Nack(error=truncate(error, ERROR_BYTES_MAX), dead_letter=True)
-        return await self._settle(nack)
+        return Settled(await self._settle("dead_letter", truncate(error, _ERROR_BYTES_MAX)))
 
     async def release(self) -> Settled:
         """Returns the message for immediate redelivery, without counting an attempt."""
-        return await self._settle(v1.Nack(untouched=True))
+        return Settled(await self._settle("release"))
 
-    def _settle(self, nack: v1.Nack | None) -> asyncio.Future[Settled]:
-        self._consumer.cluster.refuse_inherited()
-        return asyncio.shield(self._consumer.settle(self._lease, nack))
 
-    def _may_adopt(self) -> bool:
-        """Returns true if nothing depends on the current ack id, so that a redelivery's may replace it."""
-        return self._lease.action is None and not self._is_transacted
+class Delivery(BaseDelivery):
+    __doc__ = AsyncDelivery.__doc__
+    ack = _blocking(AsyncDelivery.ack)
+    nack = _blocking(AsyncDelivery.nack)
+    dead_letter = _blocking(AsyncDelivery.dead_letter)
+    release = _blocking(AsyncDelivery.release)
+
+    @property
+    def _inner(self) -> Self:
+        """The methods of `AsyncDelivery` need only `_settle`, so each message saves a second object."""
+        return self

@@ -1,82 +1,197 @@
-"""Calls the application's handlers."""
+"""Calls the application's handlers. The core decides what runs when, and puts each call into a queue."""
 
-import asyncio
 import contextvars
-import inspect
+import os
 import threading
-from collections.abc import Awaitable, Callable
+import types
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from contextlib import suppress
 from typing import Any
 
-from ._threads import DaemonThreads
+from . import _core
+from ._errors import PermanentError, check_range, describe, logger
+from ._tracing import process_span
 
-# The message with which a task is cancelled at its handler's time limit. Such a task ends only with its thread.
-TIME_LIMIT = "the handler has reached its time limit"
+lazy import asyncio
+lazy import concurrent.futures
+lazy import inspect
 
-# The tasks whose handlers are running in a thread.
-_thread_waiters: set[object] = set()
+_ERROR_BYTES_MAX = 1024
+# How long closing waits for cancelled coroutines.
+_CANCEL_SECONDS = 5
+
+# The event loop for the coroutines of blocking clients, by process id, because a forked child inherits no thread.
+_loops: dict[int, asyncio.AbstractEventLoop] = {}
+
+type Prepare = Callable[[Any], tuple[str, Mapping[str, str], tuple[object, ...]]]
 
 
-def waits_for_thread(task: asyncio.Task[None] | None) -> bool:
-    return task in _thread_waiters
+def check_limits(
+    concurrency: int, timeout: float | None = None, spare_slots: int = 0, isolation_timeout: float | None = None
+) -> None:
+    check_range("concurrency", concurrency, 1, 10_000)
+    check_range("spare_slots", spare_slots, 0, 10_000)
+    if isolation_timeout is not None:
+        check_range("isolation_timeout", isolation_timeout, 0, 86_400)
+    if timeout is not None:
+        check_range("timeout", timeout, 0.001, 7 * 86_400)
 
 
 class Handler:
-    """Runs a coroutine function on the event loop, and any other function in a thread."""
+    """Runs a coroutine function on an event loop, and any other function in up to `threads` threads.
 
-    def __init__(self, function: Callable[..., object], concurrency: int) -> None:
-        self._function = function
-        self._threads = None if inspect.iscoroutinefunction(function) else DaemonThreads(concurrency)
+    `prepare` turns the core's argument into the destination and the attributes of a span, and the function's arguments.
+    `encode` turns the function's result into what the core expects.
+    """
 
-    async def __call__(self, *arguments: object) -> Any:
+    def __init__(
+        self,
+        client: _core.Client,
+        function: Callable[..., object],
+        threads: int,
+        name: str,
+        prepare: Prepare,
+        encode: Callable[[Any], object] | None = None,
+    ) -> None:
+        self._function, self._name, self._prepare, self._encode = function, name, prepare, encode
+        self._context = contextvars.copy_context()
+        self._pid = os.getpid()
+        self._lock = threading.Lock()
+        self._threads, self._threads_max = 0, threads
+        # It has an item for each thread without a call. Unlike a number, a list can be changed without the lock.
+        self._idle: list[None] = []
+        self._loop = None if client.blocking else asyncio.get_running_loop()
+        self._is_blocking = client.blocking
+        self._dispatcher: concurrent.futures.Future[None] | None = None
+        self._tasks: dict[int, asyncio.Task[Any]] = {}
+        self._is_coroutine = inspect.iscoroutinefunction(function)
+        self.core = _core.Handler(self._is_coroutine)
+        if self._is_coroutine:
+            self._serving_loop()
+        else:
+            self._add_thread()
+
+    async def close(self) -> None:
+        """Cancels the coroutines that still run. Each thread ends after its call."""
+        if self._pid != os.getpid():
+            return
+        self.core.close()
+        if self._dispatcher and self._is_blocking:
+            concurrent.futures.wait([self._dispatcher], _CANCEL_SECONDS + 1)
+        elif self._dispatcher:
+            await asyncio.wait([asyncio.wrap_future(self._dispatcher)])
+
+    def _add_thread(self) -> None:
+        with self._lock:
+            if self._threads < self._threads_max:
+                threading.Thread(target=self._work, name=f"quorate_{self._threads}", daemon=True).start()
+                self._threads += 1
+
+    def _work(self) -> None:
+        self._idle.append(None)
+        while invocation := self.core.take():
+            self._idle.pop()
+            if not self._idle and self._threads < self._threads_max:
+                # If the process can't start a further thread, the present ones do all the work.
+                with suppress(RuntimeError):
+                    self._add_thread()
+            context, call = self._context.copy(), self._call(invocation)
+            try:
+                context.run(call.send, None)
+            except StopIteration:
+                pass
+            else:
+                self._move_to_loop(call, context)
+            del invocation, context, call
+            self._idle.append(None)
+
+    def _move_to_loop(self, call: Coroutine[Any, Any, None], context: contextvars.Context) -> None:
         try:
-            if self._threads is None:
-                coroutine: Any = self._function(*arguments)
-                return await coroutine
-            result = await self._await_thread(self._threads, arguments)
-            # A lambda may return a coroutine.
-            return await result if inspect.isawaitable(result) else result
-        except Exception, asyncio.CancelledError, GeneratorExit:
-            raise
+            loop = self._serving_loop()
+            loop.call_soon_threadsafe(lambda: loop.create_task(call, context=context))
+        except RuntimeError as error:
+            with suppress(StopIteration):
+                context.run(call.throw, error)
+
+    async def _call(self, invocation: _core.Invocation) -> None:
+        """In a thread, it ends in its first step, unless the function returns an awaitable, as a lambda may."""
+        try:
+            if (argument := invocation.start()) is None:
+                return
+            destination, attributes, arguments = self._prepare(argument)
+            with process_span(destination, attributes):
+                result = self._function(*arguments)
+                if result is not None and inspect.isawaitable(result):
+                    result = await self._on_loop(invocation, result)
+            invocation.succeed(self._encode(result) if self._encode else None)
         except BaseException as error:
-            # Only in the main thread do these end the program. Elsewhere they would end just the event loop.
+            is_awaited = invocation.fail(describe(error, _ERROR_BYTES_MAX), isinstance(error, PermanentError))
+            # Only in the main thread do these end the program. Elsewhere they would end just the thread or the loop.
             is_exit = isinstance(error, SystemExit | KeyboardInterrupt)
             if is_exit and threading.current_thread() is threading.main_thread():
                 raise
-            raise RuntimeError(f"the handler raised {error!r}") from error
+            if is_awaited or isinstance(error, Exception):
+                logger().warning("handler of %s failed", self._name, exc_info=True)
 
-    def close(self) -> None:
-        if self._threads:
-            self._threads.close()
-
-    async def _await_thread(self, threads: DaemonThreads, arguments: tuple[object, ...]) -> object:
-        context = contextvars.copy_context()
-        call = threads.submit(lambda: context.run(self._in_thread, arguments))
-        _thread_waiters.add(task := asyncio.current_task())
+    async def _on_loop(self, invocation: _core.Invocation, result: Awaitable[object]) -> object:
+        if not self._is_coroutine:
+            await _leave_thread()
+        task = asyncio.current_task()
+        assert task
+        self._tasks[invocation.id] = task
         try:
-            return await asyncio.wrap_future(call)
-        except asyncio.CancelledError as cancelled:
-            if cancelled.args == (TIME_LIMIT,) and not call.cancel():
-                with suppress(Exception):
-                    await asyncio.wrap_future(call)
-            raise
+            if not invocation.enter_loop():
+                task.cancel()
+            return await result
         finally:
-            _thread_waiters.discard(task)
+            del self._tasks[invocation.id]
 
-    def _in_thread(self, arguments: tuple[object, ...]) -> object:
+    def _serving_loop(self) -> asyncio.AbstractEventLoop:
+        with self._lock:
+            self._loop = self._loop or _shared_loop()
+            self._dispatcher = self._dispatcher or asyncio.run_coroutine_threadsafe(self._dispatch(), self._loop)
+            return self._loop
+
+    async def _dispatch(self) -> None:
+        """Starts and cancels the tasks of the calls."""
+        loop = asyncio.get_running_loop()
         try:
-            return self._function(*arguments)
-        except (StopIteration, GeneratorExit, SystemExit, KeyboardInterrupt) as error:
-            # A future can't hold StopIteration, and the others would end the task or the event loop.
-            raise RuntimeError(f"the handler raised {error!r}") from error
+            while events := await self.core.events():
+                started, cancelled = events
+                for id in cancelled:
+                    if task := self._tasks.get(id):
+                        task.cancel()
+                while started:
+                    loop.create_task(self._call(started.pop(0)), context=self._context.copy())
+        finally:
+            self.core.close()
+        # The tasks that were just created register themselves in their first step.
+        await asyncio.sleep(0)
+        if tasks := list(self._tasks.values()):
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks, timeout=_CANCEL_SECONDS)
 
 
-async def limited(work: Awaitable[Any], seconds: float | None) -> Any:
-    limit = asyncio.timeout(seconds)
-    try:
-        async with limit:
-            return await work
-    except TimeoutError:
-        if limit.expired():
-            raise TimeoutError(f"not done within {seconds:.3g} s") from None
-        raise
+@types.coroutine
+def _leave_thread() -> Generator[None]:
+    yield
+
+
+def _shared_loop() -> asyncio.AbstractEventLoop:
+    """Handlers share one loop, so that they can share objects that belong to a loop, such as a connection pool."""
+    if os.getpid() not in _loops:
+        loop = asyncio.new_event_loop()
+        if _loops.setdefault(os.getpid(), loop) is loop:
+            threading.Thread(target=_run_forever, args=[loop], name="quorate_loop", daemon=True).start()
+        else:
+            loop.close()
+    return _loops[os.getpid()]
+
+
+def _run_forever(loop: asyncio.AbstractEventLoop) -> None:
+    while True:
+        try:
+            loop.run_forever()
+        except SystemExit, KeyboardInterrupt:
+            logger().exception("a task or a callback can't end the program from the client's thread")

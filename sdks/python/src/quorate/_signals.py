@@ -14,15 +14,17 @@ _forking = threading.local()
 
 @contextmanager
 def stop_on_signal(stop: Callable[[], None]) -> Iterator[None]:
-    """In the main thread, the first SIGINT or SIGTERM calls `stop`, unless the program handles it."""
+    """In the main thread, the first SIGINT or SIGTERM calls `stop`, unless the program handles it.
+
+    `stop` must take no lock of Python's, because the interrupted code may hold it.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
 
     def on_signal(*_: object) -> None:
         _restore()
-        # The interrupted code may hold a lock that `stop` needs.
-        threading.Thread(target=stop).start()
+        stop()
 
     try:
         for number in _SIGNALS:

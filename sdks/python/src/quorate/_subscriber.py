@@ -1,19 +1,16 @@
 """The subscriber: the three ways to take a subscription's messages, which are `run`, iteration and `fetch`."""
 
-import asyncio
-import time
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
-from typing import Self
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Self
 
-from ._consumer import Consumer
-from ._delivery import AsyncDelivery
-from ._envelope import Opener
-from ._errors import check_range
-from ._handler import Handler
-from ._subscribe_stream import Settled
+from . import _core
+from ._delivery import AsyncDelivery, BaseDelivery, Delivery, Settled
+from ._errors import check_number, check_range
+from ._sync import _blocking, _Context, _forward, wait
 from ._tracing import call_span
-from ._worker import Worker, WorkerLimits
+
+lazy from ._handler import Handler, check_limits
+lazy from ._signals import stop_on_signal
 
 
 class AsyncSubscriber:
@@ -22,12 +19,26 @@ class AsyncSubscriber:
     Call `run` with a handler, or iterate over it in a `with` block and settle each delivery yourself.
     """
 
-    def __init__(self, consumer: Consumer, shutdown_timeout: float, opener: Opener | None) -> None:
-        self._consumer, self._cluster = consumer, consumer.cluster
-        self._shutdown_timeout, self._opener = shutdown_timeout, opener
-        self._closing: asyncio.Task[None] | None = None
-        # The client refers to its subscribers weakly, and must find this one as long as its streams are open.
-        consumer.owner = self
+    def __init__(
+        self,
+        client: _core.Client,
+        subscription: str,
+        outstanding_messages: int,
+        outstanding_bytes: int,
+        extend_for: float,
+        reconnect_timeout: float,
+        shutdown_timeout: float,
+        opener: _core.Opener | None,
+    ) -> None:
+        check_range("outstanding_messages", outstanding_messages, 1, 100_000)
+        check_range("outstanding_bytes", outstanding_bytes, 1, 1 << 40)
+        check_number("extend_for", extend_for)
+        check_number("reconnect_timeout", reconnect_timeout)
+        check_number("shutdown_timeout", shutdown_timeout)
+        self._client, self._name, self._outstanding_messages = client, subscription, outstanding_messages
+        outstanding = (outstanding_messages, outstanding_bytes)
+        times = (extend_for, reconnect_timeout, shutdown_timeout)
+        self._core = _core.Subscriber(client, subscription, outstanding, *times, opener)
 
     async def run(
         self,
@@ -55,52 +66,33 @@ class AsyncSubscriber:
                 delays others for at most this long, by default 30 s. If you set it, every last retry runs alone too.
                 0 turns isolation off.
         """
-        limits = WorkerLimits(concurrency, timeout, spare_slots, isolation_timeout)
-        call = Handler(handler, limits.threads)
-        try:
-            await self._run(call, limits)
-        finally:
-            call.close()
+        await self._run(AsyncDelivery, handler, concurrency, timeout, spare_slots, isolation_timeout)
 
     async def fetch(self, n: int, timeout: float) -> list[AsyncDelivery]:
         """Returns up to `n` deliveries as soon as there are any, or none after `timeout` or `stop`.
 
         Settle them singly, or with `ack`. The timeout begins once the subscriber has started.
         """
-        check_range("n", n, 1, self._consumer.outstanding_messages)
-        check_range("timeout", timeout, 0, 86_400)
-        await self.start()
-        with call_span("receive", self._consumer.topic.name):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout):
-                    while not self._consumer.is_stopping and not self._consumer.peek():
-                        await self._consumer.await_change()
-            if self._consumer.error:
-                raise self._consumer.error
-            return await self._take(n)
+        return await self._fetch(AsyncDelivery, n, timeout)
 
     async def ack(self, deliveries: Iterable[AsyncDelivery]) -> list[Settled]:
         """Acknowledges those of the deliveries that aren't settled yet, and waits for all outcomes at once."""
-        return await asyncio.gather(*(delivery._settle(None) for delivery in deliveries))
+        return await _acknowledge(deliveries)
 
     async def start(self) -> None:
         """Starts to prefetch. `run`, `fetch`, iteration and `with` call this."""
-        await self._consumer.start()
+        await self._core.start()
 
     def stop(self) -> None:
         """Ends `run` or the iteration, and returns prefetched messages without an attempt. A handler may call this."""
-        self._consumer.stop()
+        self._core.stop()
 
     async def close(self) -> None:
         """Stops, and waits up to `shutdown_timeout` for running handlers and for the confirmation of acks.
 
         Messages that are still unsettled then are redelivered, and count as a failed attempt.
         """
-        if self._cluster.is_inherited():
-            return
-        self.stop()
-        self._closing = self._closing or asyncio.create_task(self._consumer.close(self._shutdown_timeout))
-        await asyncio.shield(self._closing)
+        await self._core.close()
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -113,34 +105,84 @@ class AsyncSubscriber:
         return self
 
     async def __anext__(self) -> AsyncDelivery:
-        await self.start()
-        while not self._consumer.is_stopping:
-            if deliveries := await self._take(1):
-                return deliveries[0]
-            await self._consumer.await_change()
-        raise self._consumer.error or StopAsyncIteration
+        if delivered := await self._core.next():
+            return AsyncDelivery(delivered, self._name, self)
+        raise StopAsyncIteration
 
-    async def _run(self, handler: Callable[[AsyncDelivery], Awaitable[object]], limits: WorkerLimits) -> None:
+    async def _run(
+        self,
+        kind: type[BaseDelivery],
+        function: Callable[[Any], object],
+        concurrency: int,
+        timeout: float | None,
+        spare_slots: int,
+        isolation_timeout: float | None,
+    ) -> None:
+        def prepare(delivered: _core.Delivered) -> tuple[str, Mapping[str, str], tuple[object]]:
+            delivery = kind(delivered, self._name, self)
+            if delivery.envelope_error:
+                raise delivery.envelope_error
+            return delivery.topic, delivery.attributes, (delivery,)
+
+        check_limits(concurrency, timeout, spare_slots, isolation_timeout)
+        handler = Handler(self._client, function, concurrency + spare_slots, self._name, prepare)
         try:
-            await self.start()
-            await Worker(self._consumer, handler, self._opener, limits).run()
-        finally:
-            await self.close()
-        if self._consumer.error:
-            raise self._consumer.error
-
-    async def _take(self, count: int) -> list[AsyncDelivery]:
-        deliveries: list[AsyncDelivery] = []
-        while len(deliveries) < count and self._consumer.peek():
-            lease = self._consumer.take()
-            lease.started = time.monotonic()
-            deliveries.append(AsyncDelivery(self._consumer, lease))
-        if self._opener:
+            running = self._core.run(handler.core, concurrency, timeout, spare_slots, isolation_timeout)
             try:
-                for delivery in deliveries:
-                    await delivery._open(self._opener)
-            except asyncio.CancelledError:
-                for delivery in deliveries:
-                    self._consumer.release(delivery._lease)
-                raise
-        return deliveries
+                await running
+            finally:
+                await self.close()
+        finally:
+            await handler.close()
+
+    async def _fetch[D: BaseDelivery](self, kind: type[D], n: int, timeout: float) -> list[D]:
+        check_range("n", n, 1, self._outstanding_messages)
+        check_range("timeout", timeout, 0, 86_400)
+        with call_span("receive", await self._core.start()):
+            return [kind(delivered, self._name, self) for delivered in await self._core.fetch(n, timeout)]
+
+
+async def _acknowledge(deliveries: Iterable[BaseDelivery]) -> list[Settled]:
+    outcomes = [delivery._settle("ack") for delivery in deliveries]
+    return [Settled(await outcome) for outcome in outcomes]
+
+
+class Subscriber(_Context[AsyncSubscriber]):
+    __doc__ = AsyncSubscriber.__doc__
+    start = _blocking(AsyncSubscriber.start)
+    stop = _forward(AsyncSubscriber.stop)
+    close = _blocking(AsyncSubscriber.close)
+
+    def run(
+        self,
+        handler: Callable[[Delivery], object],
+        concurrency: int = 8,
+        *,
+        timeout: float | None = None,
+        spare_slots: int = 0,
+        isolation_timeout: float | None = None,
+    ) -> None:
+        """Calls `handler` for each message, in up to `concurrency` threads, until `stop`, Ctrl-C or SIGTERM.
+
+        A return acknowledges the message, and an exception nacks it, unless the handler has settled it. In an ordered
+        subscription, each key has one handler at a time. A message that the keyring can't open is nacked without a
+        call. The subscriber is closed at the end. `AsyncSubscriber.run` describes the other arguments.
+        """
+        with stop_on_signal(self.stop):
+            wait(self._inner._run(Delivery, handler, concurrency, timeout, spare_slots, isolation_timeout))
+
+    def fetch(self, n: int, timeout: float) -> list[Delivery]:
+        """Returns up to `n` deliveries as soon as there are any; see `AsyncSubscriber.fetch`."""
+        return wait(self._inner._fetch(Delivery, n, timeout))
+
+    def ack(self, deliveries: Iterable[Delivery]) -> list[Settled]:
+        """Acknowledges those of the deliveries that aren't settled yet, and waits for all outcomes at once."""
+        return wait(_acknowledge(deliveries))
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Delivery:
+        if delivered := self._inner._core.next().wait():
+            return Delivery(delivered, self._inner._name, self._inner)
+        raise StopIteration
