@@ -99,10 +99,22 @@ pub(crate) async fn call_lasting<T>(
     time: Duration,
     attempt: impl Fn(TimedChannel) -> BoxFuture<'static, Result<Response<T>, Status>>,
 ) -> Answered<T> {
+    call_lasting_if(router, what, time, true, attempt).await
+}
+
+/// Like [`call_lasting`]. Unless the request `is_idempotent`, an attempt that may have been executed ends the call.
+pub(crate) async fn call_lasting_if<T>(
+    router: &Router,
+    what: &'static str,
+    time: Duration,
+    is_idempotent: bool,
+    attempt: impl Fn(TimedChannel) -> BoxFuture<'static, Result<Response<T>, Status>>,
+) -> Answered<T> {
     let usual = router.retry();
     let retry = RetrySettings { attempt: usual.attempt.saturating_add(time), ..usual };
     let deadline = Deadline::after(usual.total.saturating_add(time));
-    Attempts::new(router, retry, what, None, deadline).run(|_, channel| attempt(channel).map(answer_of)).await
+    let attempts = Attempts { is_idempotent, ..Attempts::new(router, retry, what, None, deadline) };
+    attempts.run(|_, channel| attempt(channel).map(answer_of)).await
 }
 
 /// Like [`call`], but saves a hop: the first attempt goes to the leader of `partition`, if that is known.

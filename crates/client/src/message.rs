@@ -1,11 +1,14 @@
 //! What a producer sends ([`Message`]) and what a reader gets ([`ReceivedMessage`]).
 
 use bytes::Bytes;
-use quorate_types::{DeliveryOptions, MessageId, Offset, Record, TopicId};
+use quorate_types::{DeliveryOptions, MessageId, Offset, Reason, Record, TopicId};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use crate::error::ClientError;
 use crate::wire::{since_epoch_ms, system_time};
+
+const DEDUPLICATION_ID_BYTES_MAX: usize = 128;
 
 /// A message to publish.
 ///
@@ -102,6 +105,22 @@ impl Message {
     pub fn expire_after(mut self, time: Duration) -> Self {
         self.expire_after = Some(time);
         self
+    }
+
+    /// Checks the limits that hold in every topic, so that a mistake can be reported before the message is published.
+    ///
+    /// # Errors
+    /// `INVALID_ORDERING_KEY`, `INVALID_ATTRIBUTE`, `TOO_MANY_ATTRIBUTES` or `INVALID_ARGUMENT`.
+    pub fn validate(&self) -> Result<(), ClientError> {
+        if let Some(bytes) = self.deduplication_id.as_ref().map(String::len)
+            && !(1..=DEDUPLICATION_ID_BYTES_MAX).contains(&bytes)
+        {
+            let text = format!("deduplication_id has {bytes} bytes; it must have 1 to {DEDUPLICATION_ID_BYTES_MAX}");
+            return Err(ClientError::known(Reason::InvalidArgument, text));
+        }
+        let record = Record::new(0, self.ordering_key.clone(), self.attributes.clone(), Bytes::new());
+        let checked = Record { options: self.options, ..record }.validate(u64::MAX);
+        checked.map_err(|error| ClientError::known(error.reason(), error.to_string()))
     }
 
     pub(crate) fn into_record(self, timestamp_ms: u64) -> Record {

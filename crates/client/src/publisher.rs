@@ -15,7 +15,9 @@ mod lane;
 mod outcome;
 mod partitioner;
 mod settings;
+mod status;
 mod stream;
+mod timed;
 mod worker;
 
 pub use outcome::{PublishError, Published, Receipt, Totals};
@@ -23,11 +25,14 @@ pub use settings::PublisherBuilder;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quorate_types::{Executed, Reason, Record};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{RwLock, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::settings::Settings;
+use self::status::PublisherStatus;
+use self::timed::Claim;
 use self::worker::{Request, Ticket, Worker};
 use crate::client::WallClock;
 use crate::error::ClientError;
@@ -52,11 +57,13 @@ struct Shared {
     /// The partition count when the publisher was built. The topic may grow.
     partitions: u32,
     router: Arc<Router>,
-    message_bytes_max: u64,
+    status: Arc<PublisherStatus>,
     settings: Settings,
     clock: WallClock,
     requests: mpsc::UnboundedSender<Request>,
     budget: Arc<Semaphore>,
+    /// The callers of `send_within` share this lock, so that a flush waits for their messages only as long as they do.
+    waiting_callers: Arc<RwLock<()>>,
 }
 
 impl Publisher {
@@ -74,11 +81,13 @@ impl Publisher {
         }
         // The channel needs no limit of its own: each queued message holds a part of the byte budget.
         let (requests, receiver) = mpsc::unbounded_channel();
-        let worker = Worker::new(settings.for_worker(topic.clone(), partitions), Arc::clone(&router), receiver);
-        tokio::spawn(worker.run());
+        let status = Arc::new(PublisherStatus::new(Arc::clone(&router), view.max_message_bytes));
+        let for_worker = settings.for_worker(topic.clone(), partitions);
+        tokio::spawn(Worker::new(for_worker, Arc::clone(&router), Arc::clone(&status), receiver).run());
         let budget = Arc::new(Semaphore::new(settings.buffer_bytes as usize));
-        let message_bytes_max = view.max_message_bytes;
-        Ok(Self(Arc::new(Shared { topic, partitions, router, message_bytes_max, settings, clock, requests, budget })))
+        let waiting_callers = Arc::default();
+        let shared = Shared { topic, partitions, router, status, settings, clock, requests, budget, waiting_callers };
+        Ok(Self(Arc::new(shared)))
     }
 
     /// The topic's name.
@@ -93,6 +102,18 @@ impl Publisher {
         self.0.topic.id.get()
     }
 
+    /// Whether the client has learnt that the topic was deleted, so that only a new publisher can publish again.
+    #[must_use]
+    pub fn is_topic_deleted(&self) -> bool {
+        self.0.router.view().partition_count(&self.0.topic).is_none()
+    }
+
+    /// Whether every accepted message has its outcome.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.0.budget.available_permits() == self.0.settings.buffer_bytes as usize
+    }
+
     /// Queues a message, and returns once the buffer has accepted it: this wait is the back-pressure. The receipt
     /// resolves to the outcome by the delivery deadline.
     ///
@@ -103,7 +124,12 @@ impl Publisher {
     /// # Errors
     /// [`PublishError::Failed`] if the message exceeds a limit (`MESSAGE_TOO_LARGE`, `TOO_MANY_ATTRIBUTES`, …) or names
     /// a partition that the topic doesn't have.
-    pub async fn send(&self, mut message: Message) -> Result<Receipt, PublishError> {
+    pub async fn send(&self, message: Message) -> Result<Receipt, PublishError> {
+        self.enqueue(message, None).await
+    }
+
+    /// `timed` has the deadline and the claim of a message from [`send_within`](Self::send_within).
+    async fn enqueue(&self, mut message: Message, timed: Option<(Instant, Claim)>) -> Result<Receipt, PublishError> {
         #[cfg(feature = "envelope")]
         if let Some(sealer) = &self.0.settings.sealer {
             // Boxed, so that the future of a publisher without a keyring stays small.
@@ -123,11 +149,13 @@ impl Publisher {
         let closed = || PublishError::Failed { error: ClientError::closed("publisher") };
         let budget = Arc::clone(&self.0.budget).acquire_many_owned(share).await.map_err(|_| closed())?;
         let (reply, receipt) = Receipt::new();
-        let deadline = Instant::now() + self.0.settings.delivery_timeout;
-        let ticket = Ticket { reply, span, _budget: budget };
+        let (deadline, claim) = timed.unzip();
+        let deadline = deadline.unwrap_or_else(|| Instant::now() + self.0.settings.delivery_timeout);
+        let key = if self.0.settings.pauses_keys { record.ordering_key.clone() } else { Bytes::new() };
+        let ticket = Ticket { reply, span, key, is_timed: claim.is_some(), _budget: budget };
         self.0
             .requests
-            .send(Request::Publish { record, partition, id, bytes, deadline, ticket })
+            .send(Request::Publish { record, partition, id, bytes, deadline, claim, ticket })
             .map_err(|_| closed())?;
         Ok(receipt)
     }
@@ -166,10 +194,18 @@ impl Publisher {
     /// Sends what is buffered without further lingering, and waits until every message accepted before
     /// this call has its outcome. Returns the publisher's totals so far.
     pub async fn flush(&self) -> Totals {
+        drop(self.0.waiting_callers.write().await);
         let (reply, totals) = oneshot::channel();
         // Sending fails only if the worker has ended, and then no message is left to flush.
         let _ = self.0.requests.send(Request::Flush(reply));
         totals.await.unwrap_or_default()
+    }
+
+    /// Returns the first failure of a receipt since the last call. After a flush, it tells a caller that has dropped
+    /// its receipts what went wrong.
+    #[must_use]
+    pub fn take_failure(&self) -> Option<PublishError> {
+        self.0.status.take_failure()
     }
 
     /// Accepts messages with this ordering key again; see [`PublisherBuilder::pause_keys_on_failure`].
@@ -197,7 +233,11 @@ impl Publisher {
                 format!("topic {:?} has partitions 0 to {}, not {partition}", self.0.topic.name, partitions() - 1);
             return Err(ClientError::known(Reason::PartitionNotFound, message).with_fact("partition", partition));
         }
-        record.validate(self.0.message_bytes_max).map_err(|error| {
+        if record.data.len() as u64 > self.0.status.message_bytes_max() {
+            // The worker may not have seen the newest map yet.
+            self.0.status.update_limit(&self.0.topic);
+        }
+        record.validate(self.0.status.message_bytes_max()).map_err(|error| {
             let refused = ClientError::known(error.reason(), error.to_string()).with_executed(Executed::No);
             #[cfg(feature = "envelope")]
             let refused = match self.0.settings.sealer {

@@ -170,11 +170,7 @@ impl Streams {
         loop {
             let page = self.page(key, after, false).await?;
             if page.trimmed && !may_lack_start {
-                let text = format!(
-                    "the retention of topic {} may have removed events of stream {key:?} after version {after}",
-                    self.topic
-                );
-                return Err(ClientError::known(Reason::OffsetOutOfRange, text).into());
+                return Err(self.trimmed(key, after).into());
             }
             may_lack_start = false;
             page.events.into_iter().try_for_each(&mut each)?;
@@ -183,6 +179,29 @@ impl Streams {
                 return Ok(after);
             }
         }
+    }
+
+    /// Reads the next page of events after a version. Returns them, the version after them, and whether more follow.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read), but also `OFFSET_OUT_OF_RANGE` after [`Version::NONE`], so that no event is missed.
+    pub async fn read_page(
+        &self,
+        key: &str,
+        after: Version,
+    ) -> Result<(Vec<ReceivedMessage>, Version, bool), ClientError> {
+        let page = self.page(key, after, false).await?;
+        if page.trimmed {
+            return Err(self.trimmed(key, after));
+        }
+        Ok((page.events, page.version, page.more))
+    }
+
+    fn trimmed(&self, key: &str, after: Version) -> ClientError {
+        let topic = &self.topic;
+        let text =
+            format!("the retention of topic {topic} may have removed events of stream {key:?} after version {after}");
+        ClientError::known(Reason::OffsetOutOfRange, text)
     }
 
     /// Reads the newest event and the stream's version. The event is `None` if the stream is empty or the event was

@@ -18,7 +18,7 @@ use crate::error::ClientError;
 use crate::message::Message;
 use crate::retry::Deadline;
 use crate::routing::TopicRef;
-use crate::subscriber::{Delivery, DeliveryRef};
+use crate::subscriber::{Delivery, DeliveryHandle, DeliveryRef};
 use crate::wire::{request_id, wire_message};
 
 /// Messages that are published atomically; from [`Client::transaction`]. None is visible before all are committed.
@@ -45,6 +45,9 @@ pub struct Transaction {
     client: Client,
     id: String,
     messages: Vec<pb::TransactionMessage>,
+    /// The deliveries to acknowledge, each with its partition.
+    acks: Vec<(DeliveryHandle, TopicRef, u32)>,
+    /// Those of them that the transaction owns.
     deliveries: Vec<Delivery>,
     /// The request, once it was sent. Retries reuse it, because its deliveries may no longer be in flight.
     request: Option<pb::CommitTransactionRequest>,
@@ -70,9 +73,16 @@ pub struct Committed {
 
 impl Transaction {
     pub(crate) fn new(client: Client) -> Self {
-        let messages = Vec::new();
-        let deliveries = Vec::new();
-        Self { client, id: request_id(), messages, deliveries, request: None, committed: None, is_in_doubt: false }
+        Self {
+            client,
+            id: request_id(),
+            messages: Vec::new(),
+            acks: Vec::new(),
+            deliveries: Vec::new(),
+            request: None,
+            committed: None,
+            is_in_doubt: false,
+        }
     }
 
     /// Sets the transaction's id, at most 128 bytes. For at least ten minutes, another transaction with this id is a
@@ -96,7 +106,16 @@ impl Transaction {
     /// Adds a delivery to acknowledge on commit. All deliveries of a transaction must belong to one subscription and
     /// partition; use one transaction per partition.
     pub fn ack(&mut self, delivery: Delivery) {
+        self.ack_borrowed(&delivery);
         self.deliveries.push(delivery);
+    }
+
+    /// Like [`ack`](Self::ack), for a caller that settles the delivery itself if the commit fails. After a successful
+    /// commit, call [`Delivery::ack_later`], which frees the subscriber's credit.
+    pub fn ack_borrowed(&mut self, delivery: &Delivery) {
+        let message = &delivery.message;
+        let topic = TopicRef { name: message.topic.clone(), id: message.message_id.topic };
+        self.acks.push((delivery.handle(), topic, message.partition));
     }
 
     /// Commits the transaction, with retries until the client's deadline. After a failure the deliveries are still in
@@ -177,8 +196,8 @@ impl Transaction {
 
     /// Returns the primary partition, whose leader commits the transaction, according to the client's cluster map.
     fn primary(&self) -> Option<(TopicRef, u32)> {
-        if let Some(message) = self.deliveries.first().map(|delivery| &delivery.message) {
-            return Some((TopicRef { name: message.topic.clone(), id: message.message_id.topic }, message.partition));
+        if let Some((_, topic, partition)) = self.acks.first() {
+            return Some((topic.clone(), *partition));
         }
         let first = self.messages.first()?;
         let view = self.client.router().view_with(&first.topic);
@@ -208,8 +227,8 @@ impl Transaction {
     /// Returns the subscription and the ack ids of the deliveries.
     async fn names(&self) -> Result<(String, Vec<String>), ClientError> {
         let mut subscription = String::new();
-        let mut ack_ids = Vec::with_capacity(self.deliveries.len());
-        for delivery in &self.deliveries {
+        let mut ack_ids = Vec::with_capacity(self.acks.len());
+        for (delivery, ..) in &self.acks {
             let (answer, named) = oneshot::channel();
             delivery.identify(answer)?;
             let lost = || ClientError::closed("subscriber").with_executed(Executed::No);

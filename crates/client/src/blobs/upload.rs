@@ -1,5 +1,6 @@
 //! Uploads blobs.
 
+use std::fmt::Display;
 use std::io::{self, SeekFrom};
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use quorate_proto::v1::{PublishBlobRequest, PublishBlobResponse};
 use quorate_types::blob::{CHUNK_BYTES, sha256_text};
 use quorate_types::{Executed, MessageId};
 use tokio::fs::File;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeek, AsyncSeekExt};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Streaming};
@@ -62,12 +63,41 @@ impl Blobs {
 
     async fn upload_file(&self, topic: String, message: Message, path: &Path) -> Result<PublishedBlob, ClientError> {
         let unreadable = |error: io::Error| io_error(path.display(), &error);
-        let mut file = File::open(path).await.map_err(unreadable)?;
+        let file = File::open(path).await.map_err(unreadable)?;
         let kind = file.metadata().await.map_err(unreadable)?;
         if !kind.is_file() && !kind.is_dir() {
             // A pipe can be read only once.
             return self.upload_once(topic, message, file).await;
         }
+        self.upload_seekable(topic, message, file, path.display()).await
+    }
+
+    /// Like [`publish_file`](Self::publish_file), for the rest of any source that can seek.
+    ///
+    /// # Errors
+    /// As [`publish_file`](Self::publish_file).
+    pub async fn publish_seekable(
+        &self,
+        topic: impl Into<String>,
+        mut message: Message,
+        source: impl AsyncRead + AsyncSeek + Unpin,
+    ) -> Result<PublishedBlob, ClientError> {
+        let topic = topic.into();
+        let span = self.client.router().spans.send(&topic);
+        span.inject(&mut message.attributes);
+        span.end(self.upload_seekable(topic, message, source, "the blob can't be read").await)
+    }
+
+    /// `name` stands for the file in errors.
+    async fn upload_seekable(
+        &self,
+        topic: String,
+        message: Message,
+        mut file: impl AsyncRead + AsyncSeek + Unpin,
+        name: impl Display,
+    ) -> Result<PublishedBlob, ClientError> {
+        let unreadable = |error: io::Error| io_error(&name, &error);
+        let start = file.stream_position().await.map_err(unreadable)?;
         let mut hash = Context::new(&SHA256);
         let mut size = 0;
         while let Some(chunk) = next_chunk(&mut file).await.map_err(unreadable)? {
@@ -79,7 +109,7 @@ impl Blobs {
         let mut retries = Retries::new(&self.client);
         let mut progress = Progress::default();
         loop {
-            file.seek(SeekFrom::Start(0)).await.map_err(unreadable)?;
+            file.seek(SeekFrom::Start(start)).await.map_err(unreadable)?;
             let upload = self.open(&first, &mut progress).await.map_err(|error| progress.explain(error))?;
             match upload.send(&mut file, None, &mut progress).await {
                 Ok(published) => return Ok(published),

@@ -101,19 +101,35 @@ impl Keyring {
         Self(Arc::new(service))
     }
 
-    pub(super) async fn current_key(&self) -> Result<Option<SealingKey>, ClientError> {
+    /// The key that writers encrypt with.
+    ///
+    /// # Errors
+    /// `KEYRING_UNAVAILABLE` if the key service fails.
+    pub async fn current_key(&self) -> Result<Option<SealingKey>, ClientError> {
         answer(self.0.boxed_key(None)).await
     }
 
-    pub(super) async fn key(&self, id: &str) -> Result<Option<SealingKey>, ClientError> {
+    /// The encryption key with this id.
+    ///
+    /// # Errors
+    /// `KEYRING_UNAVAILABLE` if the key service fails.
+    pub async fn key(&self, id: &str) -> Result<Option<SealingKey>, ClientError> {
         answer(self.0.boxed_key(Some(id))).await
     }
 
-    pub(super) async fn current_signer(&self) -> Result<Option<SigningKey>, ClientError> {
+    /// The key that writers sign with.
+    ///
+    /// # Errors
+    /// `KEYRING_UNAVAILABLE` if the key service fails.
+    pub async fn current_signer(&self) -> Result<Option<SigningKey>, ClientError> {
         answer(self.0.boxed_current_signer()).await
     }
 
-    pub(super) async fn signer(&self, id: &str) -> Result<Option<Signer>, ClientError> {
+    /// The trusted signer whose signing key has this id.
+    ///
+    /// # Errors
+    /// `KEYRING_UNAVAILABLE` if the key service fails.
+    pub async fn signer(&self, id: &str) -> Result<Option<Signer>, ClientError> {
         answer(self.0.boxed_signer(id)).await
     }
 }

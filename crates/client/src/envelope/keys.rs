@@ -22,6 +22,7 @@ pub struct SealingKey {
 pub struct SigningKey {
     pub(super) id: Arc<str>,
     pub(super) pair: Arc<Ed25519KeyPair>,
+    seed: [u8; 32],
 }
 
 /// A writer that readers trust: its name and its public Ed25519 key.
@@ -39,6 +40,12 @@ impl SealingKey {
     pub fn new(id: &str, secret: [u8; 32]) -> Result<Self, ClientError> {
         Ok(Self { id: checked("key id", id)?.into(), secret })
     }
+
+    /// The arguments of [`new`](Self::new): the id and the secret.
+    #[must_use]
+    pub fn parts(&self) -> (&str, &[u8; 32]) {
+        (&self.id, &self.secret)
+    }
 }
 
 impl SigningKey {
@@ -48,7 +55,13 @@ impl SigningKey {
     /// As [`SealingKey::new`].
     pub fn new(id: &str, seed: &[u8; 32]) -> Result<Self, ClientError> {
         let pair = Ed25519KeyPair::from_seed_unchecked(seed).map_err(|_| unavailable("the seed is no Ed25519 key"))?;
-        Ok(Self { id: checked("signer id", id)?.into(), pair: Arc::new(pair) })
+        Ok(Self { id: checked("signer id", id)?.into(), pair: Arc::new(pair), seed: *seed })
+    }
+
+    /// The arguments of [`new`](Self::new): the id and the secret seed.
+    #[must_use]
+    pub fn parts(&self) -> (&str, &[u8; 32]) {
+        (&self.id, &self.seed)
     }
 
     /// The public key, for [`Signer::new`].
@@ -67,6 +80,12 @@ impl Signer {
     /// As [`SealingKey::new`], for the name.
     pub fn new(name: &str, public_key: [u8; 32]) -> Result<Self, ClientError> {
         Ok(Self { name: checked("signer name", name)?.into(), public_key })
+    }
+
+    /// The arguments of [`new`](Self::new): the name and the public key.
+    #[must_use]
+    pub fn parts(&self) -> (&str, &[u8; 32]) {
+        (&self.name, &self.public_key)
     }
 
     pub(super) fn has_signed(&self, bytes: &[u8], signature: &[u8]) -> bool {

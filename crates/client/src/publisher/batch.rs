@@ -3,6 +3,8 @@
 //! A batch carries a *stamp*: the producer's epoch and the sequence number of the first record, by which the broker
 //! recognises a retry. Each record has a *ticket*, through which its outcome reaches the application.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use quorate_types::batch::listed_positions;
 use quorate_types::{
@@ -10,7 +12,8 @@ use quorate_types::{
 };
 use tokio::time::Instant;
 
-use super::lane::Queued;
+use super::key_gate::key_paused;
+use super::lane::{Effect, Outcome, Queued};
 use crate::error::{Cause, ClientError};
 
 /// A batch's producer epoch and base sequence number.
@@ -55,7 +58,7 @@ pub(crate) struct Batch<T> {
     /// Whether the broker may have appended the batch with its present epoch and sequence number, although no response
     /// confirmed that. Cleared when the batch gets a new stamp.
     pub(crate) lost: bool,
-    /// The number of records that `remove_refused` has taken out. They count as settled when the batch does.
+    /// The number of records that have failed in or behind the batch. They count as settled when the batch does.
     pub(crate) removed: usize,
     attempt: u32,
     /// How often the batch was sent with its present epoch and sequence number without a response so far. Each of those
@@ -94,9 +97,10 @@ impl<T> Batch<T> {
         self.tickets.push(queued.ticket);
     }
 
-    /// Removes the records that have caused this refusal, and returns their tickets. Returns `None` and changes nothing
-    /// if the batch may have been appended, or if the error concerns none or all of its records.
-    pub(crate) fn remove_refused(&mut self, error: &ClientError) -> Option<Vec<T>> {
+    /// Removes and fails the records that have caused this refusal, and with `pauses_keys` the later ones of their
+    /// ordering keys. Returns `None` and changes nothing if the batch may have been appended, or if the error concerns
+    /// none or all of its records.
+    pub(crate) fn remove_refused(&mut self, error: &ClientError, pauses_keys: bool) -> Option<Vec<Effect<T>>> {
         let latest_ms = error.metadata().get("latest_ms").and_then(|ms| ms.parse().ok()).unwrap_or(u64::MAX);
         let listed = error.metadata().get("positions").map(|text| listed_positions(text)).unwrap_or_default();
         let is_refused = |(position, record): (usize, &Record)| {
@@ -106,13 +110,29 @@ impl<T> Batch<T> {
         if self.may_be_appended() || !refused.contains(&true) || !refused.contains(&false) {
             return None;
         }
-        let mut of_tickets = refused.iter();
-        let mut of_records = refused.iter();
-        let tickets: Vec<T> = self.tickets.extract_if(.., |_| of_tickets.next() == Some(&true)).collect();
-        self.records.retain(|_| of_records.next() == Some(&false));
-        self.removed += tickets.len();
+
+        let mut tickets = Vec::new();
+        let mut failures = Vec::new();
+        let mut paused = BTreeSet::new();
+        let entries = std::mem::take(&mut self.records).into_iter().zip(std::mem::take(&mut self.tickets));
+        for ((record, ticket), is_refused) in entries.zip(refused) {
+            if is_refused {
+                if pauses_keys && !record.ordering_key.is_empty() {
+                    paused.insert(record.ordering_key);
+                }
+                tickets.push(ticket);
+            } else if paused.contains(&record.ordering_key) {
+                let outcome = Outcome::Failed(key_paused(&record.ordering_key));
+                failures.push(Effect::Resolve { tickets: vec![ticket], outcome });
+            } else {
+                self.records.push(record);
+                self.tickets.push(ticket);
+            }
+        }
+        self.removed += tickets.len() + failures.len();
         self.restamp(self.stamp);
-        Some(tickets)
+        failures.insert(0, Effect::Resolve { tickets, outcome: Outcome::Failed(error.clone()) });
+        Some(failures)
     }
 
     /// The stamp of the batch that follows this one.

@@ -3,7 +3,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::publisher_service_client::PublisherServiceClient;
@@ -11,6 +10,7 @@ use quorate_types::{Executed, Reason};
 use tokio::time::{Instant, sleep};
 
 use super::lane::{Lane, Outcome, Queued};
+use super::status::PublisherStatus;
 use crate::call::{Answered, call_leader};
 use crate::error::{Cause, ClientError};
 use crate::retry::{Backoff, Deadline};
@@ -21,10 +21,6 @@ use crate::wire::wire_message;
 /// its valid messages succeed or fail together.
 const CALL_MESSAGES_MAX: usize = 1_000;
 const CALL_BYTES_MAX: usize = 256 << 10;
-
-/// The most by which the deadlines of the messages in one call may differ. A call ends at the deadline of its oldest
-/// message, so a message with a much later deadline would fail too early.
-pub(super) const CALL_DEADLINES_WITHIN: Duration = Duration::from_secs(1);
 
 /// Keeps the messages of one partition in order, although those with a deduplication id go by unary calls and the
 /// others through the *lane*, the partition's queue of batches with sequence numbers. Messages of one kind wait until
@@ -71,10 +67,10 @@ impl<T> Sequencer<T> {
             return None;
         }
         let mut bytes = 0;
-        let latest = self.waiting.front()?.1.deadline + CALL_DEADLINES_WITHIN;
+        let deadline = self.waiting.front()?.1.deadline;
         let fitting = self.waiting.iter().take(CALL_MESSAGES_MAX).take_while(|(id, queued)| {
             bytes += queued.bytes;
-            id.is_some() && bytes <= CALL_BYTES_MAX && queued.deadline <= latest
+            id.is_some() && bytes <= CALL_BYTES_MAX && queued.has_deadline_near(deadline)
         });
         let count = fitting.count().max(1);
         self.is_calling = true;
@@ -89,17 +85,33 @@ impl<T> Sequencer<T> {
 
 impl<T> Call<T> {
     /// Publishes the messages, and tries again until the deadline of the oldest.
-    pub(super) async fn run(self, router: Arc<Router>, topic: TopicRef, partition: u32) -> Vec<(T, Outcome)> {
-        let left = self.0.first().map(|(_, oldest)| oldest.deadline.saturating_duration_since(Instant::now()));
-        let parts = self.0.into_iter().map(|(id, queued)| (queued.ticket, wire_message(&queued.record, id)));
+    pub(super) async fn run(
+        self,
+        router: Arc<Router>,
+        status: Arc<PublisherStatus>,
+        topic: TopicRef,
+        partition: u32,
+    ) -> Vec<(T, Outcome)> {
+        let (taken, withdrawn): (Vec<_>, Vec<_>) = self.0.into_iter().partition(|(_, queued)| queued.take());
+        let unsent = Outcome::Failed(ClientError::deadline("not sent before the timeout", Executed::No));
+        let mut outcomes: Vec<_> = withdrawn.into_iter().map(|(_, queued)| (queued.ticket, unsent.clone())).collect();
+        let Some((_, oldest)) = taken.first() else { return outcomes };
+        let deadline = Deadline::after(oldest.deadline.saturating_duration_since(Instant::now()));
+        let parts = taken.into_iter().map(|(id, queued)| (queued.ticket, wire_message(&queued.record, id)));
         let (tickets, messages): (Vec<T>, _) = parts.unzip();
         let request = pb::PublishRequest { topic: topic.name.to_string(), partition: Some(partition), messages };
-        let outcomes = publish(&router, &topic, request, Deadline::after(left.unwrap_or_default())).await;
-        tickets.into_iter().zip(outcomes).collect()
+        outcomes.extend(tickets.into_iter().zip(publish(&router, &status, &topic, request, deadline).await));
+        outcomes
     }
 }
 
-async fn publish(router: &Router, topic: &TopicRef, request: pb::PublishRequest, deadline: Deadline) -> Vec<Outcome> {
+async fn publish(
+    router: &Router,
+    status: &PublisherStatus,
+    topic: &TopicRef,
+    request: pb::PublishRequest,
+    deadline: Deadline,
+) -> Vec<Outcome> {
     let mut backoff = Backoff::new(router.retry());
     let mut may_be_stored = false;
     loop {
@@ -110,6 +122,7 @@ async fn publish(router: &Router, topic: &TopicRef, request: pb::PublishRequest,
         };
         let errors = || results.iter().filter_map(|result| result.as_ref().err());
         may_be_stored |= answered.earlier_attempt_lost || errors().any(|error| error.executed() == Executed::Maybe);
+        status.observe(request.partition(), errors().next());
         let pause = errors().find(|error| error.retryable()).map(|error| backoff.after(error));
         if let Some(pause) = pause.filter(|pause| *pause < deadline.remaining()) {
             may_be_stored |= results.iter().any(Result::is_ok);

@@ -23,7 +23,11 @@ use quorate_types::{Executed, Record};
 use tokio::time::Instant;
 
 use super::batch::{Batch, ErrorClass, Stamp, State, classify};
+use super::timed::Claim;
 use crate::error::ClientError;
+
+/// The most by which the deadlines of messages that fail together may differ.
+pub(super) const DEADLINE_SPREAD: Duration = Duration::from_secs(1);
 
 /// The limits and timeouts of a lane.
 #[derive(Debug, Clone, Copy)]
@@ -36,9 +40,8 @@ pub(crate) struct LaneSettings {
     pub(crate) attempt: Duration,
     /// Whether batches carry a producer id. Without one, a batch that may have been appended must not be sent again.
     pub(crate) idempotent: bool,
-    /// Whether a refused batch is sent again without the records that caused the refusal. Later messages of their
-    /// ordering keys are then stored although these records are missing.
-    pub(crate) splits_refused: bool,
+    /// Whether a refused record also fails the later records of its batch that have its ordering key.
+    pub(crate) pauses_keys: bool,
 }
 
 /// A record that waits to be batched. `T` is the ticket that receives its outcome.
@@ -48,7 +51,20 @@ pub(crate) struct Queued<T> {
     pub(crate) bytes: usize,
     pub(crate) accepted_at: Instant,
     pub(crate) deadline: Instant,
+    /// A record with a timeout of its own has one, with which its caller can withdraw it.
+    pub(crate) claim: Option<Claim>,
     pub(crate) ticket: T,
+}
+
+impl<T> Queued<T> {
+    /// Takes the record to send it. Returns false if it was withdrawn.
+    pub(super) fn take(&self) -> bool {
+        self.claim.as_ref().is_none_or(Claim::take)
+    }
+
+    pub(super) fn has_deadline_near(&self, deadline: Instant) -> bool {
+        self.deadline <= deadline + DEADLINE_SPREAD && deadline <= self.deadline + DEADLINE_SPREAD
+    }
 }
 
 /// An action that the lane asks its owner to perform.
@@ -243,7 +259,7 @@ impl<T> Lane<T> {
         let answer = self.first_unanswered_since().map(|since| since + self.settings.attempt);
         let resume = self.resume_at.filter(|_| may_send && !self.is_empty());
         let linger = self.queue.front().map(|queued| queued.accepted_at + self.linger());
-        let linger = linger.filter(|_| may_send && !self.is_stalled());
+        let linger = linger.filter(|_| may_send && !self.is_stalled() && !self.is_behind_later_deadline());
         [deadline, answer, resume, linger].into_iter().flatten().min()
     }
 
@@ -348,9 +364,15 @@ impl<T> Lane<T> {
     fn give_up_head(&mut self, error: &ClientError, effects: &mut Vec<Effect<T>>) {
         // The remaining records may be sent again only by an idempotent producer, because only sequence numbers keep
         // later batches from overtaking them.
-        let may_split = self.settings.splits_refused && self.settings.idempotent && self.fenced.is_none();
-        if let Some(tickets) = self.window.front_mut().filter(|_| may_split).and_then(|it| it.remove_refused(error)) {
-            effects.push(Effect::Resolve { tickets, outcome: Outcome::Failed(error.clone()) });
+        if self.settings.idempotent
+            && self.fenced.is_none()
+            && let Some(head) = self.window.front_mut()
+            && let Some(failures) = head.remove_refused(error, self.settings.pauses_keys)
+        {
+            effects.extend(failures);
+            if head.records.is_empty() {
+                self.pop_settled();
+            }
             return self.next_epoch(0, None);
         }
         let Some(head) = self.pop_settled() else { return };
@@ -386,8 +408,7 @@ impl<T> Lane<T> {
 
     fn expire(&mut self, now: Instant, effects: &mut Vec<Effect<T>>) {
         let expired = |deadline: Instant| deadline <= now;
-        let last =
-            self.failure.as_ref().map_or_else(String::new, |error| format!("; the last attempt failed: {error}"));
+        let last = self.last_failure();
         while let Some(head) = self.window.front_mut().filter(|head| expired(head.deadline)) {
             let why = if head.may_be_appended() { "no answer" } else { "not accepted by the partition's leader" };
             head.state = State::Refused(ClientError::deadline(
@@ -396,10 +417,19 @@ impl<T> Lane<T> {
             ));
             self.settle(effects);
         }
-        while self.queue.front().is_some_and(|queued| expired(queued.deadline)) {
-            let error = ClientError::deadline(format!("not sent before the delivery deadline{last}"), Executed::No);
-            self.fail_front(error, effects);
+        let is_withdrawn = |queued: &Queued<T>| queued.claim.as_ref().is_some_and(Claim::is_taken);
+        while self.queue.front().is_some_and(|queued| expired(queued.deadline) || is_withdrawn(queued)) {
+            self.expire_front(effects);
         }
+    }
+
+    fn expire_front(&mut self, effects: &mut Vec<Effect<T>>) {
+        let text = format!("not sent before the delivery deadline{}", self.last_failure());
+        self.fail_front(ClientError::deadline(text, Executed::No), effects);
+    }
+
+    fn last_failure(&self) -> String {
+        self.failure.as_ref().map_or_else(String::new, |error| format!("; the last attempt failed: {error}"))
     }
 
     fn pop_queue(&mut self) -> Option<Queued<T>> {
@@ -423,7 +453,11 @@ impl<T> Lane<T> {
 
     fn fail_front(&mut self, error: ClientError, effects: &mut Vec<Effect<T>>) {
         if let Some(queued) = self.pop_queue() {
-            self.settled += 1;
+            // A flush must not take the record for an earlier one that is still in flight.
+            match self.window.back_mut() {
+                Some(batch) => batch.removed += 1,
+                None => self.settled += 1,
+            }
             effects.push(Effect::Resolve { tickets: vec![queued.ticket], outcome: Outcome::Failed(error) });
         }
     }

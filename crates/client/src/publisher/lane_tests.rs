@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
-use super::{Effect, Lane, LaneSettings, Outcome, Queued};
+use super::{Claim, Effect, Lane, LaneSettings, Outcome, Queued};
 use crate::error::{Cause, ClientError};
 use bytes::Bytes;
 use quorate_types::{Executed, Reason, Record};
@@ -31,7 +31,7 @@ impl Fixture {
             in_flight: 3,
             attempt: ATTEMPT,
             idempotent: true,
-            splits_refused: true,
+            pauses_keys: false,
         };
         change(&mut settings);
         Self { lane: Lane::new(settings), now: Instant::now() }
@@ -44,9 +44,12 @@ impl Fixture {
     }
 
     fn push_bytes(&mut self, ticket: &'static str, bytes: usize) {
+        self.lane.push(Queued { bytes, ..self.queued(ticket) });
+    }
+
+    fn queued(&self, ticket: &'static str) -> Queued<&'static str> {
         let record = Record { data: Bytes::from_static(ticket.as_bytes()), ..Record::default() };
-        let queued = Queued { record, bytes, accepted_at: self.now, deadline: self.now + DELIVERY, ticket };
-        self.lane.push(queued);
+        Queued { record, bytes: 10, accepted_at: self.now, deadline: self.now + DELIVERY, claim: None, ticket }
     }
 
     fn poll(&mut self) -> Vec<Effect<&'static str>> {
@@ -386,7 +389,14 @@ fn keyed_records_linger_longer_while_their_stream_has_too_many_batches_in_flight
         let mut fixture = Fixture::new();
         let record = Record { ordering_key: key.into(), ..Record::default() };
         let now = fixture.now;
-        fixture.lane.push(Queued { record, bytes: 10, accepted_at: now, deadline: now + DELIVERY, ticket: "a" });
+        fixture.lane.push(Queued {
+            record,
+            bytes: 10,
+            accepted_at: now,
+            deadline: now + DELIVERY,
+            claim: None,
+            ticket: "a",
+        });
         fixture.lane.is_congested = true;
         fixture
     };
@@ -405,4 +415,66 @@ fn keyed_records_linger_longer_while_their_stream_has_too_many_batches_in_flight
         release(&mut fixture);
         assert_eq!(fixture.poll(), sent);
     }
+}
+
+#[test]
+fn a_withdrawn_record_is_not_sent_and_counts_as_settled_only_after_its_predecessors() {
+    let mut fixture = Fixture::with(|settings| settings.batch_records = 3);
+    let claim = Claim::default();
+    fixture.push(&["a"]);
+    fixture.lane.push(Queued { claim: Some(claim.clone()), ..fixture.queued("b") });
+    fixture.push(&["c"]);
+    fixture.lane.flush();
+    assert!(claim.take());
+    let unsent =
+        Effect::Resolve { tickets: vec!["b"], outcome: Outcome::Failed(ClientError::deadline("", Executed::No)) };
+    assert_eq!(fixture.poll(), [send(0, 1), unsent, send(1, 1)]);
+    assert_eq!((fixture.stamp(1), fixture.lane.settled()), ((0, 1, "c".to_owned()), 0));
+    fixture.appended(0, 1, 0);
+    assert_eq!(fixture.lane.settled(), 2);
+}
+
+#[test]
+fn a_record_with_a_short_timeout_does_not_share_a_batch_with_a_patient_one() {
+    let mut fixture = Fixture::new();
+    let claim = Claim::default();
+    fixture.lane.push(Queued { claim: Some(claim.clone()), deadline: fixture.now + PAUSE, ..fixture.queued("a") });
+    fixture.push(&["b"]);
+    assert_eq!(fixture.poll(), [send(0, 1)]);
+    assert_eq!(fixture.stamp(0), (0, 0, "a".to_owned()));
+    assert!(!claim.take(), "a record in flight can't be withdrawn");
+}
+
+#[test]
+fn a_record_with_a_short_timeout_stays_queued_behind_a_patient_batch() {
+    let mut fixture = Fixture::new();
+    fixture.push(&["a"]);
+    assert_eq!(fixture.poll(), [send(0, 1)]);
+    fixture.lane.push(Queued { claim: Some(Claim::default()), deadline: fixture.now + PAUSE, ..fixture.queued("b") });
+    fixture.now += LINGER;
+    assert_eq!(fixture.poll(), []);
+    assert!(fixture.lane.wakeup(true) > Some(fixture.now));
+    fixture.appended(0, 1, 0);
+    assert_eq!(fixture.poll(), [send(1, 1)]);
+}
+
+#[test]
+fn a_refused_record_fails_its_whole_batch_only_if_that_may_have_been_appended() {
+    let refusal = error(Reason::SchemaViolation).with_fact("positions", "0");
+    let mut fixture = Fixture::new();
+    fixture.push(&["a", "b"]);
+    fixture.poll();
+    let effects = fixture.lane.answered(fixture.now, 0, 1, Err(refusal.clone()), |_| PAUSE);
+    assert_eq!(effects, [Effect::Resolve { tickets: vec!["a"], outcome: Outcome::Failed(refusal.clone()) }]);
+    assert_eq!(fixture.stamp(0), (1, 0, "b".to_owned()));
+
+    let mut fixture = Fixture::new();
+    fixture.push(&["a", "b"]);
+    fixture.poll();
+    fixture.cut_off();
+    fixture.now += PAUSE;
+    assert_eq!(fixture.poll(), [send(0, 2)]);
+    let effects = fixture.lane.answered(fixture.now, 0, 2, Err(refusal.clone()), |_| PAUSE);
+    let outcome = Outcome::Unknown(refusal.with_executed(Executed::Maybe));
+    assert_eq!(effects, [Effect::Resolve { tickets: vec!["a", "b"], outcome }]);
 }

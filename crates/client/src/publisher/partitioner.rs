@@ -30,7 +30,7 @@ pub(crate) enum Load {
     /// No message is queued or in flight.
     Idle,
     Busy,
-    /// The partition is backing off, or its window is full.
+    /// The partition is down or backing off, or its window is full.
     Stalled,
 }
 

@@ -37,7 +37,7 @@ pub(super) struct Settings {
     pub(super) attempt_timeout: Duration,
     pub(super) compression: CodecChoice,
     pub(super) idempotent: bool,
-    pauses_keys: bool,
+    pub(super) pauses_keys: bool,
     #[cfg(feature = "envelope")]
     pub(super) sealer: Option<crate::Sealer>,
 }
@@ -191,10 +191,10 @@ impl Settings {
             in_flight: IN_FLIGHT_BATCHES,
             attempt: self.attempt_timeout,
             idempotent: self.idempotent,
-            splits_refused: !self.pauses_keys,
+            pauses_keys: self.pauses_keys,
         };
         // The random id starts at 1, because 0 means "no producer" on the wire.
         let producer = self.idempotent.then(|| ProducerId::new(fastrand::u64(1..)));
-        WorkerSettings { topic, partitions, codec: self.compression, producer, lane, pauses_keys: self.pauses_keys }
+        WorkerSettings { topic, partitions, codec: self.compression, producer, lane }
     }
 }

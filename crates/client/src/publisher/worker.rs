@@ -1,6 +1,7 @@
 //! [`Worker`]: the task that owns a publisher's lanes and streams. A *lane* is the queue and the in-flight batches of
 //! one partition. It does no I/O, but returns *effects*, such as "send this batch", which the worker performs.
 
+mod intake;
 mod outcomes;
 
 use std::collections::BTreeSet;
@@ -19,10 +20,12 @@ use super::batch::encode;
 use super::congestion::{HeldBack, is_congested};
 use super::deduplicated::Sequencer;
 use super::key_gate::KeyGate;
-use super::lane::{Effect, Lane, LaneSettings, Outcome, Queued};
+use super::lane::{Effect, Lane, LaneSettings, Outcome};
 use super::outcome::{PublishError, Published, Totals};
-use super::partitioner::{Load, Partitioner};
+use super::partitioner::Partitioner;
+use super::status::PublisherStatus;
 use super::stream::{StreamEvent, StreamId, Streams};
+use super::timed::Claim;
 use crate::burst::Burst;
 use crate::error::{Cause, ClientError};
 use crate::retry::Backoff;
@@ -37,6 +40,7 @@ const FAILURES_UNTIL_REFRESH: u32 = 3;
 
 /// A command from the publisher handle. The byte budget limits how many messages are queued.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly every request is a message, and a box would cost an allocation")]
 pub(super) enum Request {
     Publish {
         record: Record,
@@ -44,6 +48,7 @@ pub(super) enum Request {
         id: Option<String>,
         bytes: usize,
         deadline: Instant,
+        claim: Option<Claim>,
         ticket: Ticket,
     },
     Flush(oneshot::Sender<Totals>),
@@ -56,6 +61,10 @@ pub(super) enum Request {
 pub(super) struct Ticket {
     pub(super) reply: oneshot::Sender<Result<Published, PublishError>>,
     pub(super) span: Span,
+    /// The ordering key to pause if the message fails. Empty: none.
+    pub(super) key: Bytes,
+    /// Whether the message is from `send_within`, whose caller learns of a failure itself.
+    pub(super) is_timed: bool,
     pub(super) _budget: OwnedSemaphorePermit,
 }
 
@@ -66,7 +75,6 @@ pub(super) struct WorkerSettings {
     pub(super) codec: CodecChoice,
     pub(super) producer: Option<ProducerId>,
     pub(super) lane: LaneSettings,
-    pub(super) pauses_keys: bool,
 }
 
 /// Calls with deduplicated messages in flight. Each ends with its partition and the outcomes.
@@ -75,6 +83,7 @@ type Calls = FuturesUnordered<BoxFuture<'static, (u32, Vec<(Ticket, Outcome)>)>>
 pub(super) struct Worker {
     settings: WorkerSettings,
     router: Arc<Router>,
+    status: Arc<PublisherStatus>,
     requests: mpsc::UnboundedReceiver<Request>,
     events: mpsc::UnboundedReceiver<StreamEvent>,
     streams: Streams,
@@ -99,12 +108,16 @@ struct Slot {
     backoff: Backoff,
     route: Option<(StreamId, Route)>,
     leadership: Leadership,
+    /// Whether the cluster map shows that the partition has lost its leader.
+    is_down: bool,
     timer: Option<Instant>,
     accepted: u64,
+    /// The value of `accepted` after the last message that isn't timed. A flush waits for that many.
+    flush_target: u64,
 }
 
 struct Flush {
-    /// For each partition, the number of messages that it had accepted at the flush. All of them must be settled.
+    /// For each partition, the number of messages that must be settled.
     targets: Vec<u64>,
     reply: oneshot::Sender<Totals>,
 }
@@ -113,6 +126,7 @@ impl Worker {
     pub(super) fn new(
         settings: WorkerSettings,
         router: Arc<Router>,
+        status: Arc<PublisherStatus>,
         requests: mpsc::UnboundedReceiver<Request>,
     ) -> Self {
         let (streams, events) = Streams::new();
@@ -124,6 +138,7 @@ impl Worker {
         Self {
             settings,
             router,
+            status,
             requests,
             events,
             streams,
@@ -141,6 +156,7 @@ impl Worker {
     /// Ends when every handle is gone and every message has its outcome.
     pub(super) async fn run(mut self) {
         let mut routes = self.router.watch_routes();
+        self.follow_map();
         let mut open = true;
         while open || self.slots.iter().any(|slot| !slot.lane.is_empty() || !slot.sequencer.is_empty()) {
             let timer = self.timers.first().map(|(at, _)| *at);
@@ -156,7 +172,7 @@ impl Worker {
                 Some(event) = self.events.recv() => self.take_events(event),
                 Some((partition, outcomes)) = self.calls.next() => self.end_call(partition, outcomes),
                 () = routes.changed() => {
-                    self.grow();
+                    self.follow_map();
                     self.touch_busy();
                 }
                 () = sleep_until(timer) => self.touch_due(),
@@ -182,70 +198,6 @@ impl Worker {
         }
     }
 
-    /// Adds lanes for the topic's new partitions.
-    fn grow(&mut self) {
-        let count = self.router.view().partition_count(&self.settings.topic).unwrap_or_default() as usize;
-        while self.slots.len() < count {
-            self.slots.push(Slot::new(self.settings.lane, &self.router));
-            self.partitioner.add_partition();
-        }
-    }
-
-    fn take_requests(&mut self, first: Request) {
-        let mut next = Some(first);
-        let mut taken = 0;
-        let accepted_at = Instant::now();
-        while let Some(request) = next {
-            match request {
-                Request::Publish { record, partition, id, bytes, deadline, ticket } => {
-                    let queued = Queued { record, bytes, accepted_at, deadline, ticket };
-                    self.accept(partition, id, queued);
-                }
-                Request::Resume(key) => self.slots.iter_mut().for_each(|slot| slot.gate.resume(key.as_ref())),
-                Request::Flush(reply) => {
-                    self.flush_lanes();
-                    let targets = self.slots.iter().map(|slot| slot.accepted).collect();
-                    self.flushes.push(Flush { targets, reply });
-                }
-            }
-            taken += 1;
-            next = if taken < TURN_MESSAGES_MAX { self.requests.try_recv().ok() } else { None };
-        }
-    }
-
-    fn accept(&mut self, partition: Option<u32>, id: Option<String>, queued: Queued<Ticket>) {
-        self.totals.accepted += 1;
-        if partition.is_some_and(|partition| partition as usize >= self.slots.len()) {
-            self.grow();
-        }
-        let slots = &self.slots;
-        let load = |partition: u32| match &slots[partition as usize].lane {
-            lane if lane.is_stalled() => Load::Stalled,
-            lane if lane.is_empty() => Load::Idle,
-            _ => Load::Busy,
-        };
-        let key: &[u8] = &queued.record.ordering_key;
-        let key = id.as_ref().filter(|_| key.is_empty()).map_or(key, String::as_bytes);
-        let partition = partition.unwrap_or_else(|| self.partitioner.choose(key, queued.bytes, load));
-        let slot = &mut self.slots[partition as usize];
-        slot.accepted += 1;
-        if self.settings.pauses_keys {
-            slot.gate.push(id, queued);
-        } else {
-            slot.sequencer.push(&mut slot.lane, id, queued);
-        }
-        self.touched.insert(partition);
-    }
-
-    fn flush_lanes(&mut self) {
-        for (partition, slot) in (0u32..).zip(&mut self.slots) {
-            if !slot.lane.is_empty() {
-                slot.lane.flush();
-                self.touched.insert(partition);
-            }
-        }
-    }
-
     fn take_events(&mut self, first: StreamEvent) {
         let mut next = Some(first);
         let mut taken = 0;
@@ -268,6 +220,7 @@ impl Worker {
             None => Err(ClientError::new(Cause::Protocol, "an answer without an outcome")),
         };
         let answer = answer.map_err(|error| self.classify_error(&route, error));
+        self.status.observe(sent.partition, answer.as_ref().err());
         if let Err(error) = &answer {
             debug!(topic = %self.settings.topic.name, partition = sent.partition, %error, "batch refused");
             self.router.learn(&route, &self.settings.topic, sent.partition, error);
@@ -306,6 +259,7 @@ impl Worker {
         // definite answer to each batch.
         let refused = !opened && error.executed() == quorate_types::Executed::No;
         for sent in outstanding {
+            self.status.observe(sent.partition, Some(error));
             let slot = &mut self.slots[sent.partition as usize];
             let backoff = &mut slot.backoff;
             let effects = if refused {
@@ -341,7 +295,7 @@ impl Worker {
     fn service(&mut self, partition: u32) {
         let may_send = loop {
             let now = Instant::now();
-            if self.settings.pauses_keys {
+            if self.settings.lane.pauses_keys {
                 self.advance_gate(partition);
             }
             self.begin_call(partition);
@@ -359,6 +313,9 @@ impl Worker {
         if let Some((stream, _)) = slot.route.as_ref().filter(|_| slot.lane.is_held_back()) {
             self.held_back.push(*stream, partition);
         }
+        if slot.lane.is_empty() && slot.sequencer.is_empty() {
+            self.status.observe(partition, None);
+        }
         let timer = slot.lane.wakeup(may_send);
         if timer != slot.timer {
             if let Some(at) = std::mem::replace(&mut slot.timer, timer) {
@@ -371,7 +328,8 @@ impl Worker {
     fn begin_call(&mut self, partition: u32) {
         let slot = &mut self.slots[partition as usize];
         if let Some(call) = slot.sequencer.advance(&mut slot.lane) {
-            let call = call.run(Arc::clone(&self.router), self.settings.topic.clone(), partition);
+            let call =
+                call.run(Arc::clone(&self.router), Arc::clone(&self.status), self.settings.topic.clone(), partition);
             self.calls.push(Box::pin(async move { (partition, call.await) }));
         }
     }
@@ -469,8 +427,10 @@ impl Slot {
             backoff: Backoff::new(router.retry()),
             route: None,
             leadership: Leadership::default(),
+            is_down: false,
             timer: None,
             accepted: 0,
+            flush_target: 0,
         }
     }
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Expected, Streams, Version, round_trip};
-use crate::{ClientError, Message, Retention, TopicSpec};
+use crate::{ClientError, Message, ReceivedMessage, Retention, TopicSpec};
 
 /// Retention of snapshots. They may expire, because the state can be rebuilt from the events.
 const SNAPSHOT_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -37,7 +37,9 @@ impl Streams {
     /// As [`read`](Self::read); `INVALID_JSON` names an event that isn't an [`Aggregate::Event`]. `OFFSET_OUT_OF_RANGE`
     /// if retention may have removed events that the state needs.
     pub async fn load<A: Aggregate>(&self, key: &str) -> Result<(A, Version), ClientError> {
-        if let Some((state, version)) = self.newest_snapshot(key).await? {
+        if let Some((snapshot, version)) = self.newest_snapshot(key, A::SCHEMA).await?
+            && let Ok(state) = snapshot.json()
+        {
             match self.fold(key, state, version).await {
                 // The snapshot belongs to a deleted topic with the same name.
                 Err(error) if error.is(Reason::VersionNotFound) => {}
@@ -80,7 +82,11 @@ impl Streams {
         self.store_snapshot(key, version, A::SCHEMA, snapshot).await
     }
 
-    async fn store_snapshot(
+    /// Like [`snapshot`](Self::snapshot), for a state that is no [`Aggregate`], and that the caller has encoded.
+    ///
+    /// # Errors
+    /// `MESSAGE_TOO_LARGE`, or why the topic can't be created.
+    pub async fn store_snapshot(
         &self,
         key: &str,
         version: Version,
@@ -106,7 +112,15 @@ impl Streams {
         Ok((state, version))
     }
 
-    async fn newest_snapshot<A: Aggregate>(&self, key: &str) -> Result<Option<(A, Version)>, ClientError> {
+    /// Returns the stream's newest snapshot and its version, unless it has another schema or can't be opened.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub async fn newest_snapshot(
+        &self,
+        key: &str,
+        schema: &str,
+    ) -> Result<Option<(ReceivedMessage, Version)>, ClientError> {
         // Wait for the first cluster map and check it locally. A request for a missing snapshot topic would involve the
         // metadata group in every load.
         self.client.resolve(&self.topic).await?;
@@ -119,9 +133,10 @@ impl Streams {
             // The snapshot can't be opened, for example because its encryption key was removed. The state is then
             // computed from the events alone.
             Err(error) if matches!(error.cause(), crate::Cause::Envelope(_)) => None,
-            found => found?.0.filter(|snapshot| snapshot.attribute(SCHEMA) == Some(A::SCHEMA)),
+            found => found?.0.filter(|snapshot| snapshot.attribute(SCHEMA) == Some(schema)),
         };
-        Ok(newest.and_then(|snapshot| Some((snapshot.json().ok()?, snapshot.attribute(VERSION)?.parse().ok()?))))
+        let version = newest.as_ref().and_then(|snapshot| snapshot.attribute(VERSION)?.parse().ok());
+        Ok(newest.zip(version))
     }
 
     fn snapshots(&self) -> Self {

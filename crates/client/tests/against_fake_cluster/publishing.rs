@@ -294,3 +294,34 @@ async fn with_pause_keys_on_failure_a_failed_key_refuses_messages_until_it_is_re
     assert_eq!(publisher.close().await.failed, 3);
     assert_eq!(cluster.contents(0), ["b1", "b2", "a1"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_message_whose_caller_gives_up_is_never_sent_and_holds_up_no_flush() {
+    let cluster = FakeCluster::start(1, 1);
+    let publisher = cluster.client(&[1]).publisher(TOPIC).build().await.unwrap();
+    cluster.elect(0, 0);
+    let patient = publisher.send(Message::new("patient")).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let error = publisher.publish_within(Message::new("brief"), Duration::from_secs(1)).await.unwrap_err();
+    assert_eq!((error.reason(), error.is_unknown()), ("DEADLINE_EXCEEDED", false));
+    drop(publisher.send_within(Message::new("dropped"), Duration::from_secs(3_600)).await.unwrap());
+    cluster.elect(0, 1);
+    patient.await.unwrap();
+    publisher.publish(Message::new("last")).await.unwrap();
+    assert_eq!(publisher.flush().await.failed, 2);
+    assert_eq!(cluster.contents(0), ["patient", "last"]);
+    assert_eq!(publisher.take_failure(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_at_a_full_queue_is_reported_as_queue_full() {
+    let cluster = FakeCluster::start(1, 1);
+    let builder = cluster.client(&[1]).publisher(TOPIC).delivery_timeout(Duration::from_secs(2));
+    let publisher = builder.build().await.unwrap();
+    cluster.fail_next(&vec![Fault::Refuse(Reason::QueueFull); 1_000]);
+    drop(publisher.send(Message::new("late")).await.unwrap());
+    publisher.flush().await;
+    let error = publisher.take_failure().unwrap();
+    assert_eq!((error.reason(), error.is_unknown()), ("QUEUE_FULL", false));
+    assert_eq!(publisher.take_failure(), None);
+}

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Effect, Lane};
+use super::{DEADLINE_SPREAD, Effect, Lane};
 use crate::publisher::batch::{Batch, State};
 use crate::publisher::congestion::LINGER_FACTOR;
 
@@ -20,9 +20,13 @@ impl<T> Lane<T> {
             first = false;
         }
         while !self.probing && self.window.len() < self.settings.in_flight && self.should_cut(now) {
+            let Some(front) = self.queue.front() else { break };
+            if front.deadline <= now || !front.take() {
+                self.expire_front(effects);
+                continue;
+            }
             // The batch takes its oldest record's deadline, so that no record exceeds its delivery timeout.
-            let Some(deadline) = self.queue.front().map(|queued| queued.deadline) else { break };
-            let mut batch = self.cut(deadline);
+            let mut batch = self.cut(front.deadline, front.claim.is_some());
             let attempt = batch.begin_attempt(now);
             effects.push(Effect::Transmit { batch: batch.id, attempt });
             self.window.push_back(batch);
@@ -34,11 +38,21 @@ impl<T> Lane<T> {
     /// once, as does one with a full batch.
     fn should_cut(&self, now: Instant) -> bool {
         let Some(front) = self.queue.front() else { return false };
+        if self.is_behind_later_deadline() {
+            return false;
+        }
         self.queue.len() >= self.settings.batch_records
             || self.queue_bytes >= self.settings.batch_bytes
             || self.urgent > 0
             || (self.window.is_empty() && !self.is_held_back())
             || now >= front.accepted_at + self.linger()
+    }
+
+    /// Whether the next record has a timeout of its own that ends before that of a batch in the window. Batches fail in
+    /// order, so the record stays in the queue, where its caller can withdraw it in time.
+    pub(super) fn is_behind_later_deadline(&self) -> bool {
+        let Some(front) = self.queue.front().filter(|front| front.claim.is_some()) else { return false };
+        self.window.iter().any(|batch| batch.deadline > front.deadline + DEADLINE_SPREAD)
     }
 
     /// Whether the next batch waits for the congestion to end. Records without a key fill one partition at a time, and
@@ -52,7 +66,8 @@ impl<T> Lane<T> {
     }
 
     /// Takes as many records from the queue as fit into one batch, and gives the batch the next stamp.
-    fn cut(&mut self, deadline: Instant) -> Batch<T> {
+    /// `is_timed` tells whether the first record, which is already taken, has a timeout of its own.
+    fn cut(&mut self, deadline: Instant, is_timed: bool) -> Batch<T> {
         let mut batch = Batch::new(self.next_batch, self.next_stamp, deadline);
         self.next_batch += 1;
         let fitting = self.settings.batch_bytes / self.queue.front().map_or(1, |front| front.bytes.max(1));
@@ -61,7 +76,8 @@ impl<T> Lane<T> {
         while let Some(front) = self.queue.front() {
             let full =
                 batch.records.len() >= self.settings.batch_records || bytes + front.bytes > self.settings.batch_bytes;
-            if full && !batch.records.is_empty() {
+            let fails_apart = (is_timed || front.claim.is_some()) && !front.has_deadline_near(deadline);
+            if !batch.records.is_empty() && (full || fails_apart || !front.take()) {
                 break;
             }
             bytes += front.bytes;

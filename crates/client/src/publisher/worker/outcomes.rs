@@ -1,14 +1,15 @@
 //! Reports the outcomes of messages to their receipts and to flushes.
 
 use super::{Flush, Ticket, Worker};
-use crate::error::{Cause, ClientError};
 use crate::message::message_id;
+use crate::publisher::key_gate::key_paused;
 use crate::publisher::lane::Outcome;
 use crate::publisher::{PublishError, Published};
 
 impl Worker {
     pub(super) fn resolve(&mut self, partition: u32, tickets: Vec<Ticket>, outcome: &Outcome) {
-        self.slots[partition as usize].gate.resolved(tickets.len(), matches!(outcome, Outcome::Appended { .. }));
+        let keys = tickets.iter().map(|ticket| &ticket.key);
+        self.slots[partition as usize].gate.resolved(keys, matches!(outcome, Outcome::Appended { .. }));
         let count = tickets.len() as u64;
         match outcome {
             Outcome::Appended { duplicate, .. } => {
@@ -25,9 +26,18 @@ impl Worker {
                     let message_id = message_id(self.settings.topic.id, partition, offset);
                     Ok(Published { message_id, partition, offset, duplicate: *duplicate })
                 }
-                Outcome::Failed(error) => Err(PublishError::Failed { error: self.explain(error) }),
-                Outcome::Unknown(error) => Err(PublishError::Unknown { error: self.explain(error) }),
+                Outcome::Failed(error) => {
+                    Err(PublishError::Failed { error: self.status.explain(error, Some(partition)) })
+                }
+                Outcome::Unknown(error) => {
+                    Err(PublishError::Unknown { error: self.status.explain(error, Some(partition)) })
+                }
             };
+            if let Err(error) = &result
+                && !ticket.is_timed
+            {
+                self.status.record_failure(error);
+            }
             // The receipt may have been dropped.
             let _ = ticket.reply.send(ticket.span.end(result));
         }
@@ -37,9 +47,7 @@ impl Worker {
     /// *gate*, which holds messages back until the earlier ones have their outcomes, to the *lane*, which sends them.
     pub(super) fn advance_gate(&mut self, partition: u32) {
         while let Some(queued) = self.slots[partition as usize].gate.pop_refused() {
-            let key = String::from_utf8_lossy(&queued.record.ordering_key);
-            let error = ClientError::new(Cause::KeyPaused, format!("an earlier message of key {key:?} has failed"));
-            self.resolve(partition, vec![queued.ticket], &Outcome::Failed(error.with_fact("ordering_key", key)));
+            self.resolve(partition, vec![queued.ticket], &Outcome::Failed(key_paused(&queued.record.ordering_key)));
         }
         let slot = &mut self.slots[partition as usize];
         for (id, queued) in slot.gate.pop_batch(&self.settings.lane) {
@@ -61,11 +69,5 @@ impl Worker {
         for flush in self.flushes.extract_if(.., reached) {
             let _ = flush.reply.send(totals);
         }
-    }
-
-    /// Replaces a timeout by `CLUSTER_MISMATCH` if that is its cause.
-    fn explain(&self, error: &ClientError) -> ClientError {
-        let mismatch = (*error.cause() == Cause::Deadline).then(|| self.router.mismatch()).flatten();
-        mismatch.map_or_else(|| error.clone(), |mismatch| mismatch.with_executed(error.executed()))
     }
 }
