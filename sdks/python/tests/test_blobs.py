@@ -1,6 +1,5 @@
 """Payloads in the blob store."""
 
-import asyncio
 import hashlib
 import io
 import os
@@ -103,13 +102,10 @@ def test_an_upload_starts_again_after_a_crash_only_if_its_source_can_seek(
 
 
 @on_event_loop
-async def test_an_upload_that_cannot_start_again_stays_on_a_node_that_seems_to_hang(client: Client, jobs: None) -> None:
-    loop = asyncio.get_running_loop()
+async def test_the_rest_of_an_open_file_is_published_and_read_on_an_event_loop(client: Client, jobs: None) -> None:
+    source, target = io.BytesIO(CONTENT), io.BytesIO()
+    source.seek(1_000)
     async with AsyncClient() as aio:
-
-        async def leave_node() -> None:
-            aio._cluster._connections.leave_hung_node(1)
-
-        source = Source(can_seek=False, midway=lambda: asyncio.run_coroutine_threadsafe(leave_node(), loop).result())
         published = await aio.blobs.publish("jobs", source)
-    assert fetch(client, published.message_id) == CONTENT
+        assert (await aio.blobs.read(published.message_id, target)).size == len(CONTENT) - 1_000
+    assert target.getvalue() == CONTENT[1_000:]

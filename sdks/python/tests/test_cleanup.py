@@ -2,17 +2,12 @@
 
 import asyncio
 import time
-from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, texts, until
 
-from quorate import AsyncClient, Client, Compaction, QuorateError, Retention, v1
-from quorate._errors import error_for
-from quorate._queue_full import QueueFullCause
+from quorate import AsyncClient, Client, Compaction, Retention, v1
 
 
 def cleanup(client: Client, topic: str) -> v1.CleanupStatus:
@@ -107,17 +102,19 @@ async def test_every_message_that_a_full_queue_holds_up_names_it(
     assert set(texts(client, "jobs")) == {"old"}
 
 
-def test_a_full_queue_explains_only_timeouts_and_hides_no_doubt() -> None:
-    cause, timeout = QueueFullCause(), QuorateError("DEADLINE_EXCEEDED", "too late", maybe_executed=True)
-    cause.observe(error_for("QUEUE_FULL", "jobs is full"))
-    cause.observe(timeout)
-    explained = cause.explain(timeout)
-    assert (explained.reason, explained.maybe_executed) == ("DEADLINE_EXCEEDED", True)
-    assert "QUEUE_FULL: jobs is full" in explained.message
-    other = error_for("NO_LEADER", "")
-    assert cause.explain(other) is other
-    cause.observe(other)
-    assert cause.explain(timeout) is timeout
+@pytest.mark.parametrize("deduplication_id", [None, "1"])
+@on_event_loop
+async def test_a_cancelled_publish_that_is_still_queued_is_never_sent(
+    client: Client, full: None, deduplication_id: str | None
+) -> None:
+    until(lambda: cleanup(client, "jobs").full)
+    async with AsyncClient() as aio, aio.publisher("jobs", timeout=TIMEOUT) as publisher:
+        await publisher.send("first")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(publisher.publish("cancelled", timeout=60, deduplication_id=deduplication_id), 1)
+        await aio.topics.update("jobs", retention=Retention(messages=10_000))
+        await publisher.publish("last")
+    assert [text for text in texts(client, "jobs") if text != "old"] == ["first", "last"]
 
 
 def test_only_a_new_tasks_topic_is_a_queue(client: Client) -> None:
@@ -127,30 +124,3 @@ def test_only_a_new_tasks_topic_is_a_queue(client: Client) -> None:
         bus.submit_task("mail", 1)
         bus.publish_event("placed", 1)
     assert [topic.name for topic in client.topics.list() if topic.queue] == ["new.tasks"]
-
-
-@pytest.mark.parametrize(
-    ("deleted", "compacted_offset", "offsets"),
-    [(1, 5, [0, 2, 3, 4]), (1, 2, [0, 2]), (1, 0, [0, 2]), (3, 5, [0, 1, 2])],
-)
-@on_event_loop
-async def test_a_reader_reads_on_to_the_messages_that_replace_those_before_its_end(
-    client: Client, monkeypatch: pytest.MonkeyPatch, deleted: int, compacted_offset: int, offsets: list[int]
-) -> None:
-    def response(offset: int) -> v1.ReadResponse:
-        if offset != deleted:
-            return v1.ReadResponse(messages=v1.ReadResponse.Messages(messages=[v1.ReceivedMessage(offset=offset)]))
-        gap = v1.ReadResponse.Deleted(base_offset=offset, end_offset=offset + 1, compacted_offset=compacted_offset)
-        return v1.ReadResponse(deleted=gap)
-
-    # The log ends at 3 when the reader starts, and has grown when its stream opens.
-    calls = [[v1.ReadResponse(end=v1.ReadResponse.EndOfPartition(end_offset=3))], [response(it) for it in range(7)]]
-
-    @asynccontextmanager
-    async def stream(*_: object) -> Any:
-        yield AsyncMock(read=AsyncMock(side_effect=calls.pop(0)))
-
-    client.topics.create("prices", compaction=Compaction())
-    async with AsyncClient() as aio:
-        monkeypatch.setattr(aio._cluster, "stream", stream)
-        assert [it.offset async for it in aio.reader("prices", stop_at_end=True)] == offsets

@@ -12,8 +12,7 @@ import pydantic
 import pytest
 from waiting import fails
 
-from quorate import Message, Payload, QuorateError, v1
-from quorate._batch import message_id, partition_for_key
+from quorate import Message, Payload, Published, QuorateError, v1
 
 
 class Size(enum.Enum):
@@ -42,12 +41,8 @@ class Order:
     tags: set[str] = field(default_factory=set)
 
 
-def test_keys_and_message_ids_match_the_values_that_the_broker_fixes() -> None:
-    assert [partition_for_key(1, key, 1_000) for key in ("", "a", "customer-42", "größe")] == [138, 719, 433, 244]
-    assert [partition_for_key(1 << 51, key, 1_000) for key in ("21", "foobar", "abc")] == [340, 166, 107]
-    assert message_id(1, 0, 0) == "0400010"
-    assert message_id(1, 5, 12_345) == "042vjr6c"
-    assert message_id(2**64 - 1, 2**32 - 1, 2**64 - 1) == "zzzzzzzzzzzzzzr1zzzzzzrfzzzzzzzzzzzzzzr194"
+def test_a_published_message_has_the_id_that_the_broker_fixes() -> None:
+    assert Published(1, 5, 12_345, duplicate=False).message_id == "042vjr6c"
 
 
 def test_nested_dataclasses_and_models_round_trip() -> None:
@@ -149,6 +144,8 @@ def test_json_that_does_not_fit_names_the_field(data: bytes, target: Any, error:
         ({"attributes": {"a": "x" * 1025}}, "INVALID_ATTRIBUTE"),
         ({"attributes": {str(number): "" for number in range(101)}}, "TOO_MANY_ATTRIBUTES"),
         ({"priority": 10}, "INVALID_ARGUMENT"),
+        ({"priority": -1}, "INVALID_ARGUMENT"),
+        ({"partition": -1}, "PARTITION_NOT_FOUND"),
         ({"delay": 60, "expire": 1}, "INVALID_ARGUMENT"),
         ({"delay": float("nan")}, "INVALID_ARGUMENT"),
         ({"deduplication_id": ""}, "INVALID_ARGUMENT"),
@@ -159,12 +156,25 @@ def test_an_invalid_message_is_refused_before_it_joins_a_batch(options: Any, rea
         Message(b"", **options)
 
 
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"ordering_key": 7}, "ordering_key is 7;"),
+        ({"attributes": {"a": 1}}, "attribute 'a' is 1;"),
+        ({"key": ""}, "'key'"),
+    ],
+)
+def test_an_option_with_a_wrong_type_or_name_is_named(options: Any, text: str) -> None:
+    with pytest.raises(TypeError, match=text):
+        Message(b"", **options)
+
+
 def test_an_error_survives_pickling() -> None:
     error = QuorateError("COMMIT_UNKNOWN", "text", maybe_executed=True, metadata={"term": "2"})
     assert vars(pickle.loads(pickle.dumps(error))) == vars(error)
 
 
 def test_the_package_needs_no_optional_module_and_no_google_api() -> None:
-    blocked = ["cryptography", "opentelemetry", "pydantic", "pytest", "google.api", "google.rpc"]
-    program = f"import sys; sys.modules |= dict.fromkeys({blocked}); import quorate.v1.topic_pb2_grpc, quorate.testing"
+    blocked = ["grpc", "opentelemetry", "pydantic", "pytest", "google.api", "google.rpc"]
+    program = f"import sys; sys.modules |= dict.fromkeys({blocked}); import quorate.v1.topic_pb2, quorate.testing"
     subprocess.run([sys.executable, "-c", program + "; quorate.Message(1)"], check=True)

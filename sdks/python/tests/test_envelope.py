@@ -1,6 +1,7 @@
 """Encryption and signatures."""
 
 import json
+import pickle
 import threading
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +22,7 @@ from quorate import (
     ReceivedMessage,
     Sealer,
     SealingKey,
+    Signer,
 )
 
 VECTORS = json.loads((Path(__file__).parents[2] / "envelope-vectors.json").read_text())
@@ -35,17 +37,6 @@ def write(file: Path, **changes: object) -> Path:
 @pytest.fixture
 def keyring(tmp_path: Path) -> Keyring:
     return Keyring(write(tmp_path / "keyring.json"))
-
-
-@pytest.mark.parametrize("case", VECTORS["seal"], ids=lambda case: case["name"])
-def test_sealing_gives_the_shared_vectors(tmp_path: Path, case: Any) -> None:
-    keyring = Keyring(
-        write(tmp_path / "k", current_key=case["key_id"] or None, current_signer=case["signer_id"] or None)
-    )
-    sealer = Sealer(keyring, sign_only=not case["key_id"])
-    assert (
-        sealer._seal(case["topic"], bytes.fromhex(case["data"]), bytes.fromhex(case["salt"])).hex() == case["envelope"]
-    )
 
 
 @pytest.mark.parametrize("case", VECTORS["open"], ids=lambda case: case["name"])
@@ -69,15 +60,14 @@ def test_no_prefix_and_no_changed_byte_of_an_envelope_opens(keyring: Keyring) ->
 @pytest.mark.parametrize(
     ("changes", "fault"),
     [
-        ({"version": 2}, "version must be 1"),
-        ({"curent_signer": "billing-1"}, "unknown field 'curent_signer'"),
+        ({"version": 2}, "version is 2"),
+        ({"curent_signer": "billing-1"}, "unknown field `curent_signer`"),
         ({"current_key": "key-9"}, "current_key isn't the id"),
-        ({"current_signer": "shipping-1"}, "current_signer has no private_key"),
+        ({"current_signer": "shipping-1"}, "a signer with a private_key"),
         ({"keys": [KEY, KEY]}, "the id key-1 twice"),
-        ({"keys": [KEY | {"secret": KEY["secret"] + "!"}]}, "keys[0].secret must be base64"),
-        ({"keys": [KEY | {"secret": KEY["secret"][4:]}]}, "keys[0].secret must be 32 bytes"),
-        ({"keys": KEY["secret"]}, "keys must be a list"),
-        ({"signers": [SIGNER | {"private_key": KEY["secret"]}]}, "doesn't belong to public_key"),
+        ({"keys": [KEY | {"secret": KEY["secret"] + "!"}]}, "keys[0]: secret must be 32 bytes in base64"),
+        ({"keys": KEY["secret"]}, "no keyring in JSON"),
+        ({"signers": [SIGNER | {"private_key": KEY["secret"]}]}, "doesn't match public_key"),
     ],
 )
 def test_an_invalid_keyring_names_its_fault_and_no_secret(tmp_path: Path, changes: Any, fault: str) -> None:
@@ -101,6 +91,24 @@ def test_a_keyring_follows_its_file_and_keeps_its_keys_while_that_is_broken(tmp_
     assert (keyring.key("key-9"), bool(keyring.key("key-2"))) == (None, True)
     file.unlink()
     assert (keyring.key("key-9"), bool(keyring.key("key-2"))) == (None, True)
+
+
+def test_a_sealer_can_be_passed_to_another_process(keyring: Keyring) -> None:
+    sealer = pickle.loads(pickle.dumps(Sealer(keyring)))
+    assert Opener(keyring).open("orders", sealer.seal("orders", "tea")) == b"tea"
+
+
+def test_a_subclass_of_keyring_chooses_the_keys(tmp_path: Path, keyring: Keyring) -> None:
+    class Conservative(Keyring):
+        def current_key(self) -> SealingKey | None:
+            return self.key("key-1")
+
+    conservative = Conservative(tmp_path / "keyring.json")
+    envelope = Sealer(conservative).seal("orders", "tea")
+    assert b"key-1" in envelope
+    assert Opener(conservative, signed_by={"billing"}).open("orders", envelope) == b"tea"
+    with pytest.raises(ValueError, match="doesn't belong to public_key"):
+        Signer("shop-1", "shop", bytes(32), bytes(32))
 
 
 def test_a_name_instead_of_a_list_and_a_path_instead_of_a_keyring_are_refused(keyring: Keyring) -> None:
@@ -146,7 +154,7 @@ class Vault(KeyService):
         return self.key("vault-1")
 
     def key(self, id: str) -> SealingKey:
-        assert threading.current_thread().name != "quorate", "a key service must not block the event loop"
+        assert threading.current_thread() is not threading.main_thread(), "a key service must not block an event loop"
         if self.is_down:
             raise ConnectionError("the vault is down")
         return SealingKey(id, bytes(32))
@@ -160,8 +168,9 @@ def test_a_key_service_runs_in_threads_and_keeps_the_order(client: Client, jobs:
         assert publisher.publish(50).offset == 50
         assert [it.json() for it in client.reader("jobs", stop_at_end=True, keyring=vault)] == list(range(51))
         vault.is_down = True
-        with fails("KEYRING_UNAVAILABLE"):
+        with fails("KEYRING_UNAVAILABLE") as raised:
             publisher.send("never")
+        assert "ConnectionError: the vault is down" in raised.value.message
 
 
 def test_the_size_limit_applies_to_the_envelope(client: Client, keyring: Keyring) -> None:

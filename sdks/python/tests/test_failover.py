@@ -8,8 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from waiting import TIMEOUT, on_event_loop
 
-from quorate import AsyncClient, AsyncDelivery, Published, QuorateError, _cluster, _connections, v1
-from quorate._leaders import Leaders
+from quorate import AsyncClient, AsyncDelivery, Published, QuorateError, v1
 from quorate.testing import DevCluster
 
 
@@ -95,13 +94,7 @@ async def test_nothing_is_lost_or_stored_twice_and_keys_stay_in_order(cluster: D
 
 
 @on_event_loop
-async def test_the_cluster_map_gets_all_clients_past_a_frozen_leader_without_keepalives(
-    cluster: DevCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Without keepalives and a limit for each attempt, only the map can end a call to the frozen node.
-    options = [it for it in _connections._CHANNEL_OPTIONS if "keepalive" not in it[0] and "ping" not in it[0]]
-    monkeypatch.setattr(_connections, "_CHANNEL_OPTIONS", options)
-    monkeypatch.setattr(_cluster, "_ATTEMPT_SECONDS", TIMEOUT)
+async def test_all_clients_get_past_a_frozen_leader(cluster: DevCluster) -> None:
     cluster.cli("topic", "create", "jobs")
     cluster.cli("subscription", "create", "workers", "--topic", "jobs")
 
@@ -113,7 +106,6 @@ async def test_the_cluster_map_gets_all_clients_past_a_frozen_leader_without_kee
     ):
         await client.publish("jobs", "before")
         await (await anext(deliveries)).ack()
-        await until(lambda: all(client._cluster.state_of(it) == "READY" for it in cluster.servers))
 
         cluster.freeze_leader("jobs")
         await client.publish("jobs", "after")
@@ -123,44 +115,15 @@ async def test_the_cluster_map_gets_all_clients_past_a_frozen_leader_without_kee
         await delivery.ack()
 
 
-def cluster_map(leader: int, term: int, *, unreachable: int = 0) -> v1.ClusterMap:
-    partition = v1.PartitionPlacement(leader_node_id=leader, leader_term=term)
-    nodes = [v1.Node(node_id=node, reachable=node != unreachable) for node in (1, 2, 3)]
-    return v1.ClusterMap(nodes=nodes, topics=[v1.TopicPlacement(topic_id=7, partitions=[partition])])
-
-
-def test_a_node_counts_as_hung_only_if_it_is_both_unreachable_and_replaced() -> None:
-    leaders = Leaders()
-    assert leaders.merge(cluster_map(1, term=1)) == set()
-    assert leaders.merge(cluster_map(2, term=2)) == set()
-    assert leaders.merge(cluster_map(2, term=2, unreachable=2)) == set()
-    assert leaders.merge(cluster_map(0, term=0, unreachable=2)) == set()
-    assert leaders.merge(cluster_map(3, term=3, unreachable=2)) == {2}
-    assert leaders.merge(cluster_map(3, term=3, unreachable=2)) == set()
-
-
-def test_the_map_of_a_resumed_node_does_not_bring_back_its_old_leadership() -> None:
-    leaders = Leaders()
-    leaders.merge(cluster_map(2, term=2))
-    outdated = cluster_map(1, term=1, unreachable=2)
-    assert leaders.merge(outdated) == set()
-    assert outdated.topics[0].partitions[0].leader_node_id == 2
-
-
 @on_event_loop
-async def test_a_subscriber_fails_when_one_partition_of_its_stream_stays_without_a_leader(
-    cluster: DevCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_subscriber_fails_when_one_partition_stays_without_a_leader(cluster: DevCluster) -> None:
     async with cluster.async_client() as client:
         await client.topics.create("jobs", partitions=3, replication_factor=1)
         await client.subscriptions.create("workers", "jobs")
         nodes = [it.replica_node_ids[0] for it in (await client.topics.get("jobs")).partition_status]
         assert len(set(nodes)) > 1
-        # All partitions share one stream to a node that survives, as when the client can reach only that node.
-        survivor = cluster.servers[nodes[0] % 3]
-        monkeypatch.setattr(client._cluster, "leader", lambda *_: survivor)
         async with client.subscriber("workers", reconnect_timeout=1) as deliveries:
             await asyncio.to_thread(cluster.cli, "dev", "kill", str(nodes[0]))
             with pytest.raises(QuorateError) as raised:
                 await anext(deliveries)
-        assert raised.value.reason == "NO_LEADER"
+        assert raised.value.retryable

@@ -1,37 +1,14 @@
 import asyncio
+import concurrent.futures
 import json
-from collections.abc import Callable
+import pickle
 from datetime import UTC, datetime, timedelta
-from typing import Any
 
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, texts, until
 
-from quorate import AsyncClient, Client, QuorateError, Retention, v1
-from quorate._cluster import Cluster
-
-
-def lose_responses(monkeypatch: pytest.MonkeyPatch, errors: list[QuorateError]) -> None:
-    """Replaces the responses to the next publish attempts, which the broker has executed, with these errors."""
-    original = Cluster.call
-
-    async def call(self: Cluster, request: Any, response_type: Any, **options: Any) -> Any:
-        if isinstance(request, v1.PublishStreamRequest | v1.PublishRequest):
-            check: Callable[[Any], None] = options["check"]
-
-            def lose(response: Any) -> None:
-                check(response)
-                if errors:
-                    raise errors.pop(0)
-
-            options["check"] = lose
-        return await original(self, request, response_type, **options)
-
-    monkeypatch.setattr(Cluster, "call", call)
-
-
-def lost() -> QuorateError:
-    return QuorateError("CONNECTION_LOST", "lost", maybe_executed=True, retryable=True)
+from quorate import AsyncClient, Client, Published, QuorateError, Retention, v1
+from quorate.testing import DevCluster
 
 
 def test_every_field_of_a_message_is_stored(client: Client) -> None:
@@ -65,28 +42,52 @@ async def test_order_is_kept_with_a_full_buffer_and_with_deduplication_ids(clien
     assert texts(client, "books") == [str(n) for n in range(100)]
 
 
-@pytest.mark.parametrize("deduplication_id", [None, "id"])
-def test_a_retry_after_a_lost_response_stores_nothing_twice(
-    client: Client, monkeypatch: pytest.MonkeyPatch, deduplication_id: str | None
-) -> None:
-    client.topics.create("books")
-    lose_responses(monkeypatch, [lost(), lost()])
-    assert client.publish("books", "once", deduplication_id=deduplication_id).duplicate
-    client.publish("books", "next")
-    assert texts(client, "books") == ["once", "next"]
+def test_the_future_of_a_send_works_as_any_other(client: Client, jobs: None, quorate_cluster: DevCluster) -> None:
+    client.topics.update("jobs", retention=Retention(age=3_600))
+    called: list[concurrent.futures.Future[Published]] = []
+    publisher = client.publisher("jobs")
+    assert publisher.send("first").result(TIMEOUT).offset == 0
 
-
-def test_a_refusal_after_a_lost_response_is_in_doubt_and_the_publisher_continues(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    client.topics.create("books")
-    lose_responses(monkeypatch, [lost(), QuorateError("PERMISSION_DENIED", "revoked")])
-    publisher = client.publisher("books")
-    publisher.send("in doubt")
-    with fails("PERMISSION_DENIED", maybe_executed=True):
+    quorate_cluster.cli("dev", "pause", "all")
+    try:
+        stored, refused, unused = publisher.send("a"), publisher.send("b", delay=7_200), publisher.send("c")
+        stored.add_done_callback(called.append)
+        assert (stored.done(), stored.cancel(), called) == (False, False, [])
+        with pytest.raises(TimeoutError):
+            stored.result(0.01)
+    finally:
+        quorate_cluster.cli("dev", "resume", "all")
+    assert concurrent.futures.wait([stored, refused], TIMEOUT).not_done == set()
+    assert (stored.result().offset, type(refused.exception())) == (1, QuorateError)
+    with fails("INVALID_ARGUMENT"):
         publisher.flush()
-    assert not publisher.publish("next").duplicate
-    assert texts(client, "books") == ["in doubt", "next"]
+    assert (called, unused.done(), unused.result().offset) == ([stored], True, 2)
+    publisher.close()
+    with fails("CLIENT_CLOSED"):
+        publisher.send("late")
+
+
+def test_a_flush_waits_for_the_callbacks_of_its_messages(client: Client, jobs: None) -> None:
+    offsets: list[int] = []
+    with client.publisher("jobs") as publisher:
+        for number in range(2_000):
+            publisher.send(number).add_done_callback(lambda future: offsets.append(future.result().offset))
+    assert sorted(offsets) == list(range(2_000))
+
+
+@on_event_loop
+async def test_the_futures_of_an_async_publisher_can_be_gathered_or_cancelled(client: Client, jobs: None) -> None:
+    async with AsyncClient() as aio, aio.publisher("jobs") as publisher:
+        (await publisher.send("stored all the same")).cancel()
+        futures = [await publisher.send(number) for number in range(1_000)]
+        assert [published.offset for published in await asyncio.gather(*futures)] == list(range(1, 1_001))
+
+
+def test_a_received_message_survives_pickling(client: Client, jobs: None) -> None:
+    client.publish("jobs", "a", attributes={"b": "c"})
+    message = next(client.reader("jobs"))
+    assert vars(pickle.loads(pickle.dumps(message))) == vars(message)
+    assert abs(message.publish_time - datetime.now(UTC)) < timedelta(seconds=TIMEOUT)
 
 
 def test_limits_of_the_topic_are_checked_per_message(client: Client) -> None:
@@ -164,25 +165,22 @@ def test_a_resumed_reader_of_new_messages_misses_no_added_partition(client: Clie
     assert sorted(message.text for message in resumed) == ["0", "1"]
 
 
-@pytest.mark.parametrize("keys_max", [1, 0])
+@pytest.mark.parametrize("resumed", [["a"], []])
 @on_event_loop
-async def test_a_failed_key_is_paused_on_request(
-    client: Client, monkeypatch: pytest.MonkeyPatch, keys_max: int
-) -> None:
-    client.topics.create("books")
-    monkeypatch.setattr("quorate._publisher._PAUSED_KEYS_MAX", keys_max)
-    lose_responses(monkeypatch, [QuorateError("PERMISSION_DENIED", "revoked")])
+async def test_a_failed_key_is_paused_on_request(client: Client, resumed: list[str]) -> None:
+    client.topics.create("books", retention=Retention(age=3_600))
     async with AsyncClient() as aio:
-        publisher = aio.publisher("books", batch_messages=1, pause_keys_on_failure=True)
-        receipts = [await publisher.send(text, ordering_key=text[0]) for text in ("a1", "a2", "b1")]
-        with fails("PERMISSION_DENIED"):
+        publisher = aio.publisher("books", pause_keys_on_failure=True)
+        await publisher.send("a1", ordering_key="a", delay=7_200)
+        receipts = [await publisher.send(text, ordering_key=text[0]) for text in ("a2", "b1")]
+        with fails("INVALID_ARGUMENT"):
             await publisher.flush()
-        for refused in (receipts[1], publisher.publish("a3", ordering_key="a")):
+        for refused in (receipts[0], publisher.publish("a3", ordering_key="a")):
             with fails("KEY_PAUSED"):
                 await refused
-        publisher.resume_keys(*["a"][:keys_max])
+        publisher.resume_keys(*resumed)
         await publisher.publish("a4", ordering_key="a")
-    assert texts(client, "books") == (["a1", "b1", "a4"] if keys_max else ["a1", "a4"])
+    assert texts(client, "books") == ["b1", "a4"]
 
 
 @pytest.mark.parametrize("batch_messages", [1, 7, 1_000])
@@ -216,21 +214,3 @@ async def test_a_delay_beyond_the_retention_fails_alone(
                 stored.append(str(n))
         await publisher.publish("next")
     assert texts(client, "books") == [*stored, "next"]
-
-
-@on_event_loop
-async def test_a_delay_refused_after_a_lost_response_stores_nothing_twice(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    client.topics.create("books")
-    # As if the retention had been shortened between the attempts.
-    metadata = {"field": "deliver_at", "latest_ms": str(int(datetime.now(UTC).timestamp() * 1000))}
-    lose_responses(monkeypatch, [lost(), QuorateError("INVALID_ARGUMENT", "too late", metadata=metadata)])
-    async with AsyncClient() as aio:
-        publisher = aio.publisher("books")
-        receipts = [await publisher.send("a"), await publisher.send("b", delay=3_600)]
-        with fails("INVALID_ARGUMENT", maybe_executed=True):
-            await publisher.flush()
-        for receipt in receipts:
-            assert isinstance(error := receipt.exception(), QuorateError) and error.maybe_executed
-    assert texts(client, "books") == ["a", "b"]

@@ -1,25 +1,26 @@
 """Messages as they are published and as they are received."""
 
-import copy
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, TypedDict, Unpack, overload
 
-from google.protobuf.duration_pb2 import Duration
+lazy from google.protobuf.duration_pb2 import Duration
 
-from . import v1
-from ._envelope import Envelope, Opener, Sealer, with_keys
-from ._errors import QuorateError, error_for, is_number
+from . import _core
+from ._envelope import Envelope
+from ._errors import QuorateError, is_number
 from ._payload import from_json, to_bytes
 from ._tracing import with_trace
+lazy from . import v1
 
 Seconds = float | timedelta
 Start = Literal["earliest", "latest"] | int | datetime
 """A position in each partition of a topic: one of its ends, an offset, or a publish time."""
 
 _TIME_MS_MAX = 253_402_300_799_999
+_EPOCH = datetime.fromtimestamp(0, UTC)
 
 
 class MessageOptions(TypedDict, total=False):
@@ -45,6 +46,9 @@ class MessageOptions(TypedDict, total=False):
     partition: int | None
 
 
+_OPTIONS = MessageOptions.__optional_keys__
+
+
 class Message:
     """A message to publish. Bytes are sent as they are, a `str` as UTF-8, and anything else as JSON.
 
@@ -62,30 +66,15 @@ class Message:
         self.attributes = with_trace(dict(options.get("attributes", ())))
         if not options:
             return
-        if unknown := options.keys() - MessageOptions.__optional_keys__:
-            raise TypeError(f"unknown message option {min(unknown)!r}")
+        if not _OPTIONS.issuperset(options):
+            raise TypeError(f"unknown message option {min(options.keys() - _OPTIONS)!r}")
         self.ordering_key = options.get("ordering_key", "")
         self.priority = options.get("priority", 0)
         self.deliver_at_ms = _time_ms("delay", options.get("delay"))
         self.expire_at_ms = _time_ms("expire", options.get("expire"))
         self.deduplication_id = options.get("deduplication_id")
         self.partition = options.get("partition")
-        self._check()
-
-    def _check(self) -> None:
-        """Applies the broker's limits, because one invalid message would fail its whole batch."""
-        _check_text("INVALID_ORDERING_KEY", "ordering_key", self.ordering_key, 0, 1024)
-        if len(self.attributes) > 100:
-            raise error_for("TOO_MANY_ATTRIBUTES", f"the message has {len(self.attributes)} attributes; 100 at most")
-        for name, value in self.attributes.items():
-            _check_text("INVALID_ATTRIBUTE", "an attribute's key", name, 1, 256)
-            _check_text("INVALID_ATTRIBUTE", f"attribute {name!r}", value, 0, 1024)
-        if self.deduplication_id is not None:
-            _check_text("INVALID_ARGUMENT", "deduplication_id", self.deduplication_id, 1, 128)
-        if not isinstance(self.priority, int) or not 0 <= self.priority <= 9:
-            raise error_for("INVALID_ARGUMENT", f"priority is {self.priority!r}; it must be 0 to 9")
-        if 0 < self.expire_at_ms <= self.deliver_at_ms:
-            raise error_for("INVALID_ARGUMENT", "expire must be later than delay")
+        _core.check_options(self)
 
 
 def as_message(data: object, options: MessageOptions) -> Message:
@@ -96,27 +85,10 @@ def as_message(data: object, options: MessageOptions) -> Message:
     return data
 
 
-async def sealed(message: Message, topic: str, sealer: Sealer | None) -> Message:
-    """Returns a copy whose data is an envelope, or the message itself if there is no sealer."""
-    if sealer:
-        message = copy.copy(message)
-        message.data = await with_keys(sealer.keyring, sealer.seal, topic, message.data)
-    return message
-
-
-def to_wire(message: Message) -> v1.Message:
-    wire = v1.Message(
-        data=message.data,
-        attributes=message.attributes,
-        ordering_key=message.ordering_key,
-        priority=message.priority,
-        deduplication_id=message.deduplication_id,
-    )
-    if message.deliver_at_ms:
-        wire.deliver_at.FromMilliseconds(message.deliver_at_ms)
-    if message.expire_at_ms:
-        wire.expire_at.FromMilliseconds(message.expire_at_ms)
-    return wire
+def made_up(message: Message) -> _core.Received:
+    """Returns the fields of a message that no broker has stored."""
+    content = (message.data, dict(message.attributes), message.ordering_key, message.priority)
+    return (*content, "fake", "fake", message.partition or 0, 0, int(time.time() * 1000), "", None, None)
 
 
 @dataclass(frozen=True)
@@ -169,29 +141,33 @@ class ReceivedMessage(Payload):
     """
 
     subscription = ""
-    envelope: Envelope | None = None
-    envelope_error: QuorateError | None = None
 
-    def __init__(self, wire: v1.ReceivedMessage) -> None:
-        message = wire.message
-        super().__init__(message.data, message.attributes)
-        self.ordering_key = message.ordering_key
-        self.priority = message.priority
-        self.message_id = wire.message_id
-        self.topic = wire.topic
-        self.partition = wire.partition
-        self.offset = wire.offset
-        self._wire = wire
+    def __init__(self, fields: _core.Received) -> None:
+        (
+            self._data,
+            self.attributes,
+            self.ordering_key,
+            self.priority,
+            self.message_id,
+            self.topic,
+            self.partition,
+            self.offset,
+            self._publish_time_ms,
+            self._publisher_id,
+            envelope,
+            self.envelope_error,
+        ) = fields
+        self.envelope = None if envelope is None else Envelope(*envelope)
 
     @property
     def publish_time(self) -> datetime:
         """When the message was published, by the publisher's clock."""
-        return self._wire.publish_time.ToDatetime(UTC)
+        return _EPOCH + timedelta(milliseconds=self._publish_time_ms)
 
     @property
     def publisher_id(self) -> str:
         """The authenticated caller that published it, such as `key:billing`. Empty in an open cluster."""
-        return self._wire.publisher_id
+        return self._publisher_id
 
     @property
     def data(self) -> bytes:
@@ -207,14 +183,6 @@ class ReceivedMessage(Payload):
         if "quorate.blob.id" not in self.attributes or not size.isdecimal():
             return None
         return Blob(self.attributes.get("quorate.blob.sha256", ""), int(size))
-
-    async def _open(self, opener: Opener) -> None:
-        try:
-            self._data, self.envelope = await with_keys(opener.keyring, opener._open, self.topic, self._data)
-        except QuorateError as error:
-            where = {"message_id": self.message_id, "partition": str(self.partition), "offset": str(self.offset)}
-            text = f"{error.message}; the message is {self.message_id}"
-            self._data, self.envelope_error = b"", replace(error, message=text, metadata={**error.metadata, **where})
 
 
 def seconds(value: Seconds, name: str = "a time") -> float:
@@ -253,12 +221,5 @@ def _time_ms(name: str, when: Seconds | datetime | None) -> int:
         return 0
     time_ms = 1000 * (when.timestamp() if isinstance(when, datetime) else time.time() + seconds(when, name))
     if not 1 <= time_ms <= _TIME_MS_MAX:
-        raise error_for("INVALID_ARGUMENT", f"{name} is {when}; the time must be in the years 1970 to 9999")
+        raise QuorateError("INVALID_ARGUMENT", f"{name} is {when}; the time must be in the years 1970 to 9999")
     return int(time_ms)
-
-
-def _check_text(reason: str, name: str, value: object, minimum: int, maximum: int) -> None:
-    if not isinstance(value, str):
-        raise TypeError(f"{name} is {value!r:.80}; it must be a str")
-    if not minimum <= (size := len(value.encode())) <= maximum:
-        raise error_for(reason, f"{name} has {size} bytes; it must have {minimum} to {maximum}")

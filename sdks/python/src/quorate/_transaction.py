@@ -1,14 +1,14 @@
 """Transactions and half messages."""
 
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Self, Unpack
+lazy import copy
 
-from . import v1
-from ._admin import request_id
-from ._cluster import Cluster
-from ._delivery import AsyncDelivery
-from ._errors import QuorateError
-from ._message import MessageOptions, Seconds, as_message, duration, to_wire
+from . import _core
+from ._delivery import AsyncDelivery, Delivery
+from ._message import Message, MessageOptions, Seconds, as_message, seconds
+from ._sync import _blocking, _Context, _forward
 from ._tracing import call_span
 
 
@@ -33,38 +33,31 @@ class AsyncTransaction:
     A `with` block commits at its end, unless it raises. Nothing is sent before the commit.
     """
 
-    def __init__(self, cluster: Cluster, id: str | None) -> None:
-        self._cluster = cluster
-        # Without the flag, a node of 0.5.0 can accept a delay beyond the retention, and lose the message.
-        self._request = v1.CommitTransactionRequest(transaction_id=id or request_id(), refuse_long_delays=True)
-        self._deliveries: list[AsyncDelivery] = []
-        self._was_sent = self._in_doubt = False
-        self._response: v1.CommitTransactionResponse | None = None
+    def __init__(self, core: _core.Client, id: str | None) -> None:
+        self._client, self._id = core, id or None
+        self._messages: list[tuple[str, Message]] = []
+        self._deliveries: list[_core.Delivery] = []
+        self._subscription = ""
+        self._sent: _core.Transaction | None = None
+        self._is_held = False
 
     def publish(self, topic: str, data: object, **options: Unpack[MessageOptions]) -> None:
         """Adds a message. A transaction holds at most 1,000 messages and 4 MiB."""
         self._check_unsent()
-        message = as_message(data, options)
-        self._request.messages.add(topic=topic, partition=message.partition, message=to_wire(message))
+        self._messages.append((topic, as_message(copy.copy(data) if isinstance(data, Message) else data, options)))
 
     def ack(self, delivery: AsyncDelivery) -> None:
         """Adds a delivery to acknowledge. All must belong to one subscription and one partition."""
-        self._check_unsent()
-        if delivery._is_fake:
-            raise ValueError("a transaction can't acknowledge a fake delivery; test this handler with a cluster")
-        subscription = delivery.subscription
-        if self._request.subscription not in ("", subscription):
-            raise ValueError(f"the transaction acknowledges deliveries of {self._request.subscription}, not of others")
-        self._request.subscription = subscription
-        self._deliveries.append(delivery)
+        self._ack(delivery)
 
     async def commit(self) -> Committed:
         """Commits. After an error, calling it again is safe. `DELIVERY_LOST`: a message was already acknowledged."""
-        response = await self._send(None)
+        with self._span():
+            committed = Committed(*await self._complete(is_held=False).commit())
         for delivery in self._deliveries:
             # The commit has settled the message. This ack frees the subscriber's credit.
-            delivery._consumer.settle(delivery._lease, None)
-        return Committed([it.message_id or None for it in response.published], response.pending, response.duplicate)
+            delivery.ack_later()
+        return committed
 
     async def hold(
         self, *, check_topic: str = "", check_after: Seconds | None = None, expire_after: Seconds | None = None
@@ -74,43 +67,48 @@ class AsyncTransaction:
         While the decision is overdue, the broker publishes checks to `check_topic`, the first after `check_after`
         (30 s). It keeps the messages until the decision, or discards them after `expire_after` (at most 24 h).
         """
-        hold = v1.Hold(
-            check_topic=check_topic,
-            check_after=duration(check_after, "check_after"),
-            expire_after=duration(expire_after, "expire_after"),
-        )
-        return (await self._send(hold)).handle
+        check_after = None if check_after is None else seconds(check_after, "check_after")
+        expire_after = None if expire_after is None else seconds(expire_after, "expire_after")
+        with self._span():
+            return await self._complete(is_held=True).hold(check_topic or None, check_after, expire_after)
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, raised: object, /, *_: object) -> None:
-        if raised is None and not self._was_sent and (self._request.messages or self._deliveries):
+        if raised is None and not self._sent and (self._messages or self._deliveries):
             await self.commit()
 
     def _check_unsent(self) -> None:
-        if self._was_sent:
+        if self._sent:
             raise RuntimeError("a transaction can't be changed after commit() or hold()")
 
-    async def _send(self, hold: v1.Hold | None) -> v1.CommitTransactionResponse:
-        if self._request.HasField("hold") != (hold is not None):
+    def _ack(self, delivery: AsyncDelivery | Delivery) -> None:
+        self._check_unsent()
+        if delivery._core is None:
+            raise ValueError("a transaction can't acknowledge a fake delivery; test this handler with a cluster")
+        if self._subscription not in ("", delivery.subscription):
+            raise ValueError(f"the transaction acknowledges deliveries of {self._subscription}, not of others")
+        self._subscription = delivery.subscription
+        self._deliveries.append(delivery._core)
+
+    def _complete(self, *, is_held: bool) -> _core.Transaction:
+        if self._is_held != is_held:
             self._check_unsent()
-        if hold is not None:
-            self._request.hold.CopyFrom(hold)
-        if not self._was_sent:
-            for delivery in self._deliveries:
-                delivery._is_transacted = True
-                self._request.ack_ids.append(delivery._lease.wire.ack_id)
-        if self._response is None:
-            leader = next((self._cluster.leader(it.topic, it.partition) for it in self._deliveries), None)
-            # Set before the call, which may be cancelled.
-            was_in_doubt, self._was_sent, self._in_doubt = self._in_doubt, True, True
-            try:
-                with call_span("send", next((it.topic for it in self._request.messages), self._request.subscription)):
-                    self._response = await self._cluster.call(
-                        self._request, v1.CommitTransactionResponse, prefer=leader
-                    )
-            except QuorateError as error:
-                self._in_doubt = error.maybe_executed = error.maybe_executed or was_in_doubt
-                raise
-        return self._response
+        self._sent = self._sent or _core.Transaction(self._client, self._id, self._messages, self._deliveries)
+        self._is_held = is_held
+        return self._sent
+
+    def _span(self) -> AbstractContextManager[object]:
+        return call_span("send", self._messages[0][0] if self._messages else self._subscription)
+
+
+class Transaction(_Context[AsyncTransaction]):
+    __doc__ = AsyncTransaction.__doc__
+    publish = _forward(AsyncTransaction.publish)
+    commit = _blocking(AsyncTransaction.commit)
+    hold = _blocking(AsyncTransaction.hold)
+
+    def ack(self, delivery: Delivery) -> None:
+        """Adds a delivery to acknowledge. All must belong to one subscription and one partition."""
+        self._inner._ack(delivery)
