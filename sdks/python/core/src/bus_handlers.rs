@@ -1,12 +1,10 @@
 //! Turns Python's handlers and their options into those of the Rust bus.
 
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::{FutureExt as _, TryFutureExt as _};
 use pyo3::prelude::*;
-use pyo3::types::PyFloat;
 use quorate_client::{HandlerError, HandlerOptions, RawHandler, ReceivedMessage, RetryPolicy};
 use quorate_proto::v1 as pb;
 
@@ -131,23 +129,11 @@ fn run_step(
     let trace = [("traceparent", attempt.traceparent), ("tracestate", attempt.tracestate)];
     let trace: Attributes =
         trace.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name.into(), value)).collect();
-    let call = (attempt.saga_id, attempt.key, attempt.attempt, attempt.results, Remaining(Instant::now() + limit));
+    let until = (SystemTime::now() + limit).duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+    let call = (attempt.saga_id, attempt.key, attempt.attempt, attempt.results, until);
     handler
         .call_within(limit, (attempt.input.into_bytes(), trace, call), |result| result.extract())
         .map_err(handler_error)
-}
-
-/// The end of an attempt. Python gets the seconds that are left when its thread takes the attempt.
-struct Remaining(Instant);
-
-impl<'py> IntoPyObject<'py> for Remaining {
-    type Target = PyFloat;
-    type Output = Bound<'py, PyFloat>;
-    type Error = Infallible;
-
-    fn into_pyobject(self, py: Python<'py>) -> Result<Self::Output, Infallible> {
-        Ok(PyFloat::new(py, self.0.saturating_duration_since(Instant::now()).as_secs_f64()))
-    }
 }
 
 fn handler_error(raised: Raised) -> HandlerError {

@@ -79,7 +79,8 @@ impl Messages {
         let messages = self.0.client()?.messages();
         let state = |name: String| MessageState::from_str_name(&format!("{STATE_PREFIX}{}", name.to_uppercase()));
         let states: Vec<MessageState> = states.into_iter().filter_map(state).collect();
-        let start = match (start.0.as_str(), start.1) {
+        let (kind, number) = start;
+        let start = match (kind.as_str(), number) {
             ("offset", offset) => Start::Offset(offset),
             ("time", ms) => Start::Time(ms),
             ("latest", _) => Start::Latest,

@@ -8,13 +8,13 @@ from datetime import datetime
 from typing import Any, Self, Unpack, cast
 
 from . import _core
-from ._bus_handler import BusHandler, HandlerOptions, Kind, backoff_of
+from ._bus_handler import BusHandler, HandlerOptions, Kind
 from ._errors import check_range
 from ._handler import Handler
 from ._message import Message, Seconds, seconds
 from ._message_status import Cancellation, MessageStatus
 from ._payload import from_json, to_json
-from ._retry import Retry
+from ._retry import Retry, in_seconds
 from ._saga import Saga, SagaState, Step, definition_of, state_of
 from ._schedules import ScheduleSettings, ScheduleTiming, definition
 from ._signals import stop_on_signal
@@ -52,7 +52,7 @@ class AsyncBus:
         settings = {
             "concurrency": concurrency,
             "attempts": attempts,
-            "retry": backoff_of(retry),
+            "retry": in_seconds(retry),
             "partitions": partitions,
             "shutdown_timeout": shutdown_timeout,
             "start_timeout": start_timeout,

@@ -2,9 +2,9 @@
 
 import time
 import typing
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, Literal, TypedDict
 lazy import annotationlib
 lazy import inspect
@@ -12,9 +12,8 @@ lazy import inspect
 from . import _core
 from ._errors import check_range
 from ._handler import Handler, check_limits
-from ._message import seconds
 from ._payload import from_json, to_json
-from ._retry import Exponential, Retry
+from ._retry import Retry, in_seconds
 from ._saga import SagaCall
 lazy from ._bus import AsyncBus
 
@@ -85,7 +84,7 @@ class BusHandler:
         check_range("attempts", options.get("attempts", 1), 1, 1_000)
         self._options = {**options, "concurrency": calls}
         if "retry" in options:
-            self._options["retry"] = backoff_of(options["retry"])
+            self._options["retry"] = in_seconds(options["retry"])
 
         # Through this reference, the handler's threads keep a running bus alive until its client closes it.
         self._owner = bus
@@ -115,25 +114,13 @@ class BusHandler:
         return to_json(result).decode() if self._kind == "action" else ""
 
 
-def backoff_of(retry: Retry) -> Exponential | float | list[float]:
-    """Converts the times of a retry policy to seconds."""
-    if isinstance(retry, Exponential):
-        return Exponential(seconds(retry.minimum, "retry.minimum"), seconds(retry.maximum, "retry.maximum"))
-    if isinstance(retry, int | float | timedelta):
-        return seconds(retry)
-    if isinstance(retry, str | Mapping) or not isinstance(retry, Iterable):
-        wanted = "a pause in seconds, a timedelta, a list of pauses, or quorate.Exponential(minimum, maximum)"
-        raise TypeError(f"retry is {retry!r:.80}; it must be {wanted}")
-    return [seconds(pause, "a pause of retry") for pause in retry]
-
-
 def _bus_call(call: _core.MessageCall) -> BusCall:
     message_id, attempt, key, last_error, planned_time = call.fields()
     return BusCall(message_id, attempt, key, last_error, call, planned_time=planned_time)
 
 
-def _saga_call(saga_id: str, key: str, attempt: int, results: Mapping[str, str], remaining: float) -> SagaCall:
-    return SagaCall(saga_id, key, attempt, results, time.monotonic() + remaining)
+def _saga_call(saga_id: str, key: str, attempt: int, results: Mapping[str, str], until: float) -> SagaCall:
+    return SagaCall(saga_id, key, attempt, results, time.monotonic() + (until - time.time()))
 
 
 def signature_of(handler: Callable[..., object]) -> inspect.Signature:

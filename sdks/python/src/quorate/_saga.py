@@ -12,6 +12,8 @@ from ._payload import from_json
 lazy from . import v1
 
 SagaStatus = Literal["running", "compensating", "completed", "compensated"]
+# A dataclass resolves the annotations of its fields, even quoted ones, which would import protobuf.
+type _WireSaga = v1.Saga
 
 
 @dataclass(frozen=True)
@@ -110,7 +112,7 @@ class SagaState:
     last_error: str
     failure: SagaFailure | None
     changed: datetime
-    details: "v1.Saga" = field(repr=False, compare=False)  # noqa: UP037 - keeps protobuf's import lazy
+    details: _WireSaga = field(repr=False, compare=False)
 
     def input(self, returns: Any = None) -> Any:
         """Returns the input, converted to the type `returns`. A saga from `list_sagas` has none."""
