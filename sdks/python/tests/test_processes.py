@@ -178,6 +178,20 @@ def test_children_of_a_busy_parent_store_their_own_messages_once(client: Client,
     assert sorted(texts(client, "jobs")) == sorted(expected)
 
 
+def test_a_client_survives_a_fork_without_pythons_hooks(client: Client, jobs: None) -> None:
+    """uWSGI forks in this way."""
+    output_of("""
+        import ctypes, os, sys, quorate
+        client = quorate.Client()
+        client.topics.get("jobs")
+        if not ctypes.PyDLL(None).fork():
+            client.publish("jobs", "child")
+            os._exit(0)
+        sys.exit(os.wait()[1] != 0)
+    """)
+    assert texts(client, "jobs") == ["child"]
+
+
 def test_a_child_does_not_keep_the_parents_connections_or_restart_its_threads(client: Client) -> None:
     program = """
         import contextlib, os, socket, quorate

@@ -18,6 +18,8 @@ static FORKS: AtomicU32 = AtomicU32::new(0);
 static RUNTIME: PerProcess<&'static Runtime> = PerProcess::new();
 
 thread_local! {
+    /// Saves several system calls for each message. The guard sees every fork, also one that Python doesn't know of.
+    static PROCESS_ID: RefCell<(forkguard::Guard, u32)> = RefCell::new((forkguard::new(), std::process::id()));
     /// Saves a lock on each call.
     static KNOWN_RUNTIME: Cell<Option<(Process, &'static Runtime)>> = const { Cell::new(None) };
     static PAUSE: RefCell<Option<Pause>> = const { RefCell::new(None) };
@@ -33,7 +35,13 @@ pub(crate) struct Process {
 
 impl Process {
     pub(crate) fn current() -> Self {
-        Self { id: std::process::id(), forks: FORKS.load(Ordering::Relaxed) }
+        let id = PROCESS_ID.with_borrow_mut(|(guard, id)| {
+            if guard.detected_fork() {
+                *id = std::process::id();
+            }
+            *id
+        });
+        Self { id, forks: FORKS.load(Ordering::Relaxed) }
     }
 
     /// Drops a value that this process made, unless the caller is a forked child. There, a destructor could wait for a

@@ -1,9 +1,8 @@
 """Topics and subscriptions. Results are the messages of `quorate.v1`."""
 
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
 from typing import Any, Literal, TypedDict, Unpack
 
 lazy from google.protobuf.field_mask_pb2 import FieldMask
@@ -13,7 +12,7 @@ from . import _core
 from ._call import all_pages, call, request_id
 from ._errors import QuorateError, check_number, logger
 from ._message import Seconds, Start, duration, position
-from ._retry import Exponential, Retry
+from ._retry import Exponential, Retry, in_seconds
 from ._sync import _blocking, _Wrapper
 lazy from . import v1
 
@@ -496,7 +495,7 @@ def _subscription(name: str, settings: SubscriptionSettings) -> v1.Subscription:
         v1.Subscription,
         name=name,
         ack_deadline=duration(settings.get("ack_deadline"), "ack_deadline"),
-        retry_policy=retry_policy(settings.get("retry")),
+        retry_policy=_retry_policy(settings.get("retry")),
         dead_letter_policy=_dead_letter(settings.get("dead_letter")),
         filter=settings.get("filter", ""),
         labels=settings.get("labels"),
@@ -545,19 +544,13 @@ def _push(push: Push | None) -> v1.PushConfig | None:
     return config
 
 
-def retry_policy(retry: Retry | None) -> v1.RetryPolicy | None:
+def _retry_policy(retry: Retry | None) -> v1.RetryPolicy | None:
     policy = v1.RetryPolicy
     if retry is None:
         return None
+    retry = in_seconds(retry)
     if isinstance(retry, Exponential):
-        minimum = duration(retry.minimum, "retry.minimum")
-        maximum = duration(retry.maximum, "retry.maximum")
-        return policy(exponential=policy.Exponential(minimum=minimum, maximum=maximum))
-    if isinstance(retry, int | float | timedelta):
-        return policy(fixed=policy.Fixed(pause=duration(retry))) if retry else policy(immediate=policy.Immediate())
-
-    if isinstance(retry, str | Mapping) or not isinstance(retry, Iterable):
-        wanted = "a pause in seconds, a timedelta, a list of pauses, or quorate.Exponential(minimum, maximum)"
-        raise TypeError(f"retry is {retry!r:.80}; it must be {wanted}")
-    pauses = (duration(pause, "a pause of retry") for pause in retry)
-    return policy(explicit=policy.Explicit(pauses=[pause for pause in pauses if pause is not None]))
+        return policy(exponential=policy.Exponential(minimum=duration(retry.minimum), maximum=duration(retry.maximum)))
+    if isinstance(retry, list):
+        return policy(explicit=_wire(policy.Explicit, pauses=[duration(pause) for pause in retry]))
+    return policy(fixed=policy.Fixed(pause=duration(retry))) if retry else policy(immediate=policy.Immediate())
