@@ -230,8 +230,8 @@ impl Messages {
     ) -> Result<Vec<(ReceivedMessage, MessageStatus)>, ClientError> {
         request.subscription = subscription.to_owned();
         request.states = states.iter().map(|state| i32::from(*state)).collect();
-        // The node reads a page of messages first, and selects by state afterwards. Pages of only `limit` messages could
-        // take many calls to find enough.
+        // The node reads a page of messages first, and selects by state afterwards. Pages of only `limit` messages
+        // could take many calls to find enough.
         let wanted = if states.is_empty() { u32::try_from(limit).unwrap_or(u32::MAX) } else { PAGE_SIZE_MAX };
         request.page_size = wanted.clamp(1, PAGE_SIZE_MAX);
 
