@@ -45,7 +45,8 @@ class _Proxy(grpc.GenericRpcHandler):
                 return
 
         metadata = tuple((key, value) for key, value in context.invocation_metadata() if key.startswith("quorate"))
-        call: Any = self._channel.stream_stream(path)(all_requests(), metadata=metadata)
+        method: Any = self._channel.stream_stream(path)
+        call = method(all_requests(), metadata=metadata)
         context.add_callback(call.cancel)
         try:
             for response in call:

@@ -9,7 +9,7 @@ import pytest
 from test_long_jobs import eventually, outcome, working
 from waiting import TIMEOUT, on_event_loop, running, status, texts, until
 
-from quorate import AsyncClient, AsyncDelivery, Client, DeadLetter, Delivery
+from quorate import AsyncDelivery, Client, DeadLetter, Delivery
 
 ACK_DEADLINE = 2
 

@@ -78,7 +78,7 @@ async def test_workers_wait_out_an_outage_or_say_that_they_stop(
         bus = late.bus("shop", "mailer", start_timeout=math.inf)
         bus.register_task_handler("mail", seen.put)
         runs = [asyncio.create_task(it) for it in (stopped.run(print), worker.run(seen.put), bus.run())]
-        lines = [f'waiting for the cluster name="{it}"' for it in ("patient", "workers", "shop")] + ["has stopped"]
+        lines = [f'waiting for the cluster name="{it}"' for it in ("patient", "workers", "mail")] + ["has stopped"]
         await asyncio.to_thread(until, lambda: all(line in caplog.text for line in lines))
         stopped.stop()
         await runs[0]

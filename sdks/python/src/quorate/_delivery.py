@@ -4,7 +4,7 @@ import enum
 from collections.abc import Awaitable
 from typing import Literal, Self
 
-from . import _core
+from . import _core as core
 from ._errors import check_range, truncate
 from ._message import ReceivedMessage, Seconds, seconds
 from ._sync import _blocking
@@ -29,9 +29,9 @@ class Settled(enum.Enum):
 
 class BaseDelivery(ReceivedMessage):
     # Only a delivery from `quorate.testing` has none.
-    _core: _core.Delivery | None = None
+    _core: core.Delivery | None = None
 
-    def __init__(self, delivered: _core.Delivered, subscription: str, subscriber: object) -> None:
+    def __init__(self, delivered: core.Delivered, subscription: str, subscriber: object) -> None:
         message, self.attempt, self.last_error, self._core = delivered
         super().__init__(message)
         self.subscription = subscription

@@ -32,7 +32,7 @@ class _Fake(BaseDelivery):
     async def _settle(self, action: Outcome, error: str = "", delay: float | None = None) -> str:
         if self.outcome is None:
             self.outcome, self.error = action, error
-        return (Settled.LEASE_LOST if self._is_lost else Settled.DONE).value
+        return Settled.LEASE_LOST.value if self._is_lost else Settled.DONE.value
 
 
 class AsyncFakeDelivery(_Fake, AsyncDelivery):

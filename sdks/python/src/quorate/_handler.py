@@ -7,14 +7,13 @@ import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from contextlib import suppress
 from typing import Any
+lazy import asyncio
+lazy import concurrent.futures
+lazy import inspect
 
 from . import _core
 from ._errors import PermanentError, check_range, describe, logger
 from ._tracing import process_span
-
-lazy import asyncio
-lazy import concurrent.futures
-lazy import inspect
 
 _ERROR_BYTES_MAX = 1024
 # How long closing waits for cancelled coroutines.

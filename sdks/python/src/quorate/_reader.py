@@ -3,13 +3,12 @@
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Self
+lazy import asyncio
 
 from . import _core
 from ._errors import check_number
 from ._message import ReceivedMessage, Start
 from ._sync import _blocking, _Context
-
-lazy import asyncio
 
 
 class AsyncReader:

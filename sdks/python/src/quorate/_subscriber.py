@@ -8,7 +8,6 @@ from ._delivery import AsyncDelivery, BaseDelivery, Delivery, Settled
 from ._errors import check_number, check_range
 from ._sync import _blocking, _Context, _forward, wait
 from ._tracing import call_span
-
 lazy from ._handler import Handler, check_limits
 lazy from ._signals import stop_on_signal
 
