@@ -40,6 +40,8 @@ pub(super) struct Running {
     /// Whether `Subscriber::run` takes the deliveries. If not, the application takes them from the stream or with
     /// `fetch`, and is assumed to handle each delivery as soon as it has taken it.
     pub(super) has_handlers: AtomicBool,
+    /// Whether a handler has asked for its `HandlerSlot`, as one does that works in another thread.
+    pub(super) has_detached_work: AtomicBool,
     /// The deliveries before this number may have been prefetched by a process that crashed, so one of them may have
     /// caused the crash.
     pub(super) suspect_until: AtomicU64,

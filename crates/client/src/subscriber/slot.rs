@@ -67,6 +67,7 @@ impl HandlerSlot {
     pub fn current() -> Option<Self> {
         let slot = Self(CURRENT.try_with(Arc::clone).ok()?);
         slot.state().is_held.store(true, Ordering::Relaxed);
+        slot.0.running.has_detached_work.store(true, Ordering::Relaxed);
         slot.set_cancellable(false);
         Some(slot)
     }

@@ -77,6 +77,8 @@ pub(super) struct Worker {
     /// For each partition, the offset that follows the highest offset delivered so far.
     delivered_ends: Vec<u64>,
     lease_check: LeaseCheck,
+    /// Until then the worker lets commands accumulate; see `Worker::collects_acks`.
+    collecting_until: Option<Instant>,
     outage_log: OutageLog,
     /// The delivery that a `CatchUp` command waits for, and the channel to signal once it is no longer in flight.
     awaited: Option<(DeliveryNumber, oneshot::Sender<()>)>,
@@ -117,6 +119,7 @@ impl Worker {
             running,
             delivered_ends: Vec::new(),
             lease_check: LeaseCheck::new(Instant::now()),
+            collecting_until: None,
             outage_log: OutageLog::default(),
             awaited: None,
             closing: None,
@@ -140,7 +143,9 @@ impl Worker {
             }
 
             self.assign();
-            self.flush_streams();
+            if self.collecting_until.is_none() {
+                self.flush_streams();
+            }
             if let Some(error) = self.timeout_error() {
                 let _ = self.output.send(Err(error));
                 return;
@@ -149,18 +154,12 @@ impl Worker {
             let timer = self.next_timer();
             let outcome = tokio::select! {
                 () = self.output.closed(), if self.closing.is_none() => {
-                    while let Ok(command) = commands.try_recv() {
-                        self.handle_command(command);
-                    }
-                    // The subscriber was dropped without `close`. Its streams end, and its messages are redelivered.
-                    if self.closing.is_none() {
-                        // Report the taken deliveries first, so that they count as attempts.
-                        self.flush_streams();
+                    if self.was_dropped(&mut commands) {
                         return;
                     }
                     Ok(())
                 }
-                Some(command) = commands.recv() => {
+                Some(command) = commands.recv(), if self.collecting_until.is_none() => {
                     self.handle_burst(command, &mut commands).await;
                     Ok(())
                 }
@@ -170,6 +169,7 @@ impl Worker {
                     Ok(())
                 }
                 () = tokio::time::sleep_until(timer) => {
+                    self.end_collecting(&mut commands);
                     self.check_leases();
                     Ok(())
                 }
@@ -179,6 +179,19 @@ impl Worker {
                 return;
             }
         }
+    }
+
+    /// Executes the last commands of a subscriber that takes no more deliveries. Returns true if `close` isn't among
+    /// them, so that the streams must end, which has their messages redelivered.
+    fn was_dropped(&mut self, commands: &mut mpsc::UnboundedReceiver<SubscriberCommand>) -> bool {
+        while let Ok(command) = commands.try_recv() {
+            self.handle_command(command);
+        }
+        if self.closing.is_none() {
+            // Report the taken deliveries first, so that they count as attempts.
+            self.flush_streams();
+        }
+        self.closing.is_none()
     }
 
     /// Ends the worker, waits for its streams and acknowledgements, and reports to `closed` whether one of the
@@ -388,6 +401,6 @@ impl Worker {
     fn next_timer(&self) -> Instant {
         // A paused or closing subscriber opens no streams, so it ignores the partitions' timers.
         let next = self.is_fetching().then(|| self.assignment.next_timer(self.settings.leader_timeout)).flatten();
-        next.into_iter().fold(self.next_lease_check(), Instant::min)
+        next.into_iter().chain(self.collecting_until).fold(self.next_lease_check(), Instant::min)
     }
 }

@@ -82,7 +82,14 @@ impl Delivery {
         let state =
             LeaseState { unsettled: Some(delivery), outcome: None, is_acknowledged: false, has_reached_python: false };
         let lease = Arriving(Self(Arc::new(Lease { origin: Arc::clone(origin), state: Mutex::new(state) })));
-        async move { (Received::opened(message, opener.as_ref()).await, attempt, last_error, lease) }
+        async move {
+            let message = match opener {
+                // Boxed, or the task of every handler would copy this large future.
+                Some(opener) => Box::pin(async move { Received::opened(message, Some(&opener)).await }).await,
+                None => Received::from(message),
+            };
+            (message, attempt, last_error, lease)
+        }
     }
 
     /// Returns `None` once the delivery is settled, and in a forked child.

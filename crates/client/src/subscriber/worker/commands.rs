@@ -1,10 +1,12 @@
 //! Executes the commands that the application sends to the worker, such as acks, nacks and pauses.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::subscribe_request::Request;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::Worker;
 use crate::burst::Burst;
@@ -12,6 +14,12 @@ use crate::subscriber::Settled;
 use crate::subscriber::answers::truncate_error;
 use crate::subscriber::in_flight::{Answer, DeliveryNumber, DeliveryRef, SubscriberCommand};
 use crate::wire::wire_duration;
+
+/// How long a busy subscriber collects the acks of handlers that run outside the runtime.
+const COLLECTING_TIME: Duration = Duration::from_millis(1);
+
+/// A subscriber is busy if this many deliveries wait for a handler, so that no handler waits for the node.
+const BUSY_PREFETCH_MIN: u64 = 32;
 
 impl Worker {
     /// Executes `first` and the commands that follow it in a burst, so that their acks share a request.
@@ -22,9 +30,35 @@ impl Worker {
     ) {
         let mut burst = Burst::after(1 + commands.len());
         let mut next = Some(first);
+        let mut has_unawaited_ack = false;
         while let Some(command) = next {
+            has_unawaited_ack |= matches!(command, SubscriberCommand::Ack { answer: None, .. });
             self.handle_command(command);
             next = if commands.is_empty() { burst.next(commands).await } else { commands.try_recv().ok() };
+        }
+        if has_unawaited_ack && self.collects_acks() {
+            self.flush_streams();
+            self.collecting_until = Some(Instant::now() + COLLECTING_TIME);
+        }
+    }
+
+    /// Whether the next acks should wait for each other. Yielding doesn't let handlers in other threads finish a burst,
+    /// so each of their acks would cost a request. After a sign of a crash, each handler waits for a command.
+    fn collects_acks(&self) -> bool {
+        if !self.running.has_detached_work.load(Ordering::Relaxed) {
+            return false;
+        }
+        let taken = self.control.prefetch.done_upto().0;
+        self.next_number.0 >= taken + BUSY_PREFETCH_MIN && taken >= self.running.suspect_until.load(Ordering::Relaxed)
+    }
+
+    /// Executes the collected commands. The next flush sends them together with the count of taken deliveries.
+    pub(super) fn end_collecting(&mut self, commands: &mut mpsc::UnboundedReceiver<SubscriberCommand>) {
+        if self.collecting_until.take().is_some() {
+            for _ in 0..commands.len() {
+                let Ok(command) = commands.try_recv() else { break };
+                self.handle_command(command);
+            }
         }
     }
 
