@@ -195,6 +195,12 @@ impl Publisher {
     /// this call has its outcome. Returns the publisher's totals so far.
     pub async fn flush(&self) -> Totals {
         drop(self.0.waiting_callers.write().await);
+        self.flush_receipts().await
+    }
+
+    /// Like [`flush`](Self::flush), but doesn't wait for the messages of [`send_within`](Self::send_within), so it ends
+    /// even if their futures are no longer polled.
+    pub async fn flush_receipts(&self) -> Totals {
         let (reply, totals) = oneshot::channel();
         // Sending fails only if the worker has ended, and then no message is left to flush.
         let _ = self.0.requests.send(Request::Flush(reply));

@@ -1,5 +1,6 @@
 """Threads, the end of the interpreter, signals, forks, and the servers of docs/clients/python.md."""
 
+import asyncio
 import http.client
 import json
 import re
@@ -11,7 +12,7 @@ import pytest
 from programs import output_of, python
 from waiting import TIMEOUT, attempts, publish, status, texts, until
 
-from quorate import Client
+from quorate import AsyncClient, Client, QuorateError, Retention
 
 PAGE = (Path(__file__).parents[3] / "docs/clients/python.md").read_text()
 WSGI, ASGI = re.findall(r"test_processes.py runs it -->\n```python\n(.*?)```", PAGE, re.DOTALL)
@@ -74,6 +75,84 @@ def test_the_end_of_the_program_finishes_handlers_and_flushes(client: Client, jo
 def test_messages_that_outlast_their_event_loop_are_sent(client: Client, jobs: None) -> None:
     output_of("import asyncio, quorate; asyncio.run(quorate.AsyncClient().publisher('jobs').send(1))")
     assert texts(client, "jobs") == ["1"]
+
+
+def test_the_program_ends_while_the_tasks_of_a_stopped_loop_wait_in_a_publisher(client: Client, jobs: None) -> None:
+    output_of("""
+        import asyncio, quorate
+        async def main():
+            publisher = quorate.AsyncClient().publisher("jobs", buffer_bytes=1)
+            await publisher.send("queued")
+            waiting = asyncio.create_task(publisher.publish("waits for the buffer"))
+            await asyncio.sleep(0)
+            asyncio.get_running_loop().stop()
+            await waiting
+        loop = asyncio.new_event_loop()
+        task = loop.create_task(main())
+        loop.run_forever()
+    """)
+    assert texts(client, "jobs")[0] == "queued"
+
+
+@pytest.mark.parametrize("kind", ["replier", "bus"])
+def test_requests_no_longer_go_to_a_handler_whose_event_loop_has_ended(client: Client, kind: str) -> None:
+    async def answer(_: object) -> None: ...
+
+    async def start() -> None:
+        if kind == "replier":
+            await aio.replier("shop.price").start(answer)
+        else:
+            bus = aio.bus("shop", "till")
+            bus.register_request_handler("price", answer)
+            await bus.start()
+
+    def is_refused() -> bool:
+        with pytest.raises(QuorateError) as raised:
+            client.request("shop.price", 1, timeout=1)
+        return raised.value.reason == "NO_REPLIER"
+
+    aio = AsyncClient()
+    asyncio.run(start())
+    until(is_refused)
+    asyncio.run(aio.close())
+
+
+@pytest.mark.parametrize("call", ["list(subscriber)", "client.publish('full', 'last', timeout=2)"])
+def test_a_signal_handler_can_close_the_client_whose_call_it_interrupts(client: Client, jobs: None, call: str) -> None:
+    client.topics.create("full", queue=True, retention=Retention(messages=5))
+    client.subscriptions.create("idle", "full")
+    program = f"""
+        import contextlib, signal, quorate
+        client = quorate.Client()
+        subscriber = client.subscriber("workers")
+        subscriber.start()
+        with contextlib.suppress(quorate.QuorateError):
+            while True:
+                client.publish("full", "first", timeout=1)
+        signal.signal(signal.SIGALRM, lambda *_: print(client.close()))
+        signal.setitimer(signal.ITIMER_REAL, 0.2)
+        with contextlib.suppress(quorate.QuorateError):
+            {call}
+    """
+    assert output_of(program) == "None\n"
+
+
+def test_an_exception_without_a_text_does_not_stop_the_worker(client: Client, jobs: None) -> None:
+    publish(client, 1)
+    program = """
+        import quorate
+        class BrokenError(Exception):
+            def __str__(self):
+                return self.missing
+        subscriber = quorate.Client().subscriber("workers")
+        def handle(job):
+            if job.attempt == 1:
+                raise BrokenError
+            print(job.last_error)
+            subscriber.stop()
+        subscriber.run(handle)
+    """
+    assert output_of(program) == "BrokenError\n"
 
 
 def test_a_failure_at_the_end_of_the_program_is_logged(client: Client, capfd: pytest.CaptureFixture[str]) -> None:
@@ -149,6 +228,23 @@ def test_descendants_use_an_inherited_client_and_leave_the_parent_alone(client: 
             print(os.wait()[1], *(next(deliveries).text for _ in range(3)), job.ack().name)
     """
     assert output_of(program) == "0 parent child grandchild DONE\n"
+
+
+def test_children_choose_their_own_ids_even_if_another_thread_connects(client: Client, jobs: None) -> None:
+    output_of("""
+        import os, threading, quorate
+        client = quorate.Client()
+        client.topics.list()
+        for number in range(3):
+            if not os.fork():
+                thread = threading.Thread(target=client.topics.list)
+                thread.start(), thread.join()
+                with client.transaction() as transaction:
+                    transaction.publish("jobs", number)
+                os._exit(0)
+            os.wait()
+    """)
+    assert texts(client, "jobs") == ["0", "1", "2"]
 
 
 def test_children_of_a_busy_parent_store_their_own_messages_once(client: Client, jobs: None) -> None:

@@ -1,13 +1,15 @@
 //! [`Call`]: a future of the Rust SDK that a thread waits for, or a coroutine awaits.
 
 use std::any::TypeId;
+use std::cell::RefCell;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, maybe_done};
 use futures::{FutureExt as _, TryFutureExt as _};
 use pyo3::IntoPyObjectExt as _;
 use pyo3::exceptions::{PyRuntimeError, PyStopIteration};
@@ -23,6 +25,16 @@ const SIGNAL_INTERVAL: Duration = Duration::from_millis(100);
 
 type Conversion = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 
+type WaitingCall = Arc<Mutex<dyn Future<Output = ()> + Send + Unpin>>;
+
+thread_local! {
+    /// The waker of all blocking calls of this thread.
+    static SLEEPER: Arc<Sleeper> = Arc::new(Sleeper { thread: thread::current(), is_woken: AtomicBool::new(false) });
+    /// The calls that the running signal handler has interrupted. The handler's own calls poll them too, because they
+    /// may hold a lock that those need, as when the handler closes the client.
+    static INTERRUPTED: RefCell<Vec<WaitingCall>> = const { RefCell::new(Vec::new()) };
+}
+
 /// The future is polled on the caller's thread, in the runtime's context. It must not take the GIL.
 #[pyclass(frozen, module = "quorate._core")]
 pub(crate) struct Call {
@@ -37,43 +49,43 @@ struct Work<T> {
     process: Process,
 }
 
-impl<T: Send> Work<T> {
+impl<T: Send + 'static> Work<T> {
     fn new(future: BoxFuture<'static, Result<T, Failure>>) -> Self {
         Self { future: Some(future), runtime: runtime::current(), process: Process::current() }
     }
 
     fn wait(mut self, py: Python<'_>) -> PyResult<T> {
-        let sleeper = Arc::new(Sleeper { thread: thread::current(), is_woken: AtomicBool::new(false) });
-        let waker = Waker::from(Arc::clone(&sleeper));
-        let mut state = self.poll(&waker);
+        let sleeper = SLEEPER.with(Arc::clone);
+        if let Poll::Ready(outcome) = self.poll_unpin(&mut Context::from_waker(&Arc::clone(&sleeper).into())) {
+            return finish(py, outcome);
+        }
+        let runtime = self.runtime;
+        let own = Arc::new(Mutex::new(maybe_done(self)));
+        let outcome = || Pin::new(&mut *locked(&own)).take_output();
+        let mut calls = INTERRUPTED.with_borrow(Vec::clone);
+        calls.push(own.clone());
         loop {
-            if let Poll::Ready(outcome) = state {
+            let outer_calls = INTERRUPTED.replace(calls);
+            let handled = py.check_signals();
+            calls = INTERRUPTED.replace(outer_calls);
+            handled?;
+            let poll = || py.detach(|| sleeper.poll_until_last_ends(&calls, runtime));
+            if let Some(outcome) = outcome().or_else(|| poll().then(outcome).flatten()) {
                 return finish(py, outcome);
             }
-            py.check_signals()?;
-            state = py.detach(|| self.poll_without_gil(&sleeper, &waker));
         }
     }
+}
 
-    fn poll(&mut self, waker: &Waker) -> Poll<Result<T, Failure>> {
+impl<T> Future for Work<T> {
+    type Output = Result<T, Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        if self.process != Process::current() {
+            return Poll::Ready(Err(PyRuntimeError::new_err("this call belongs to the parent process").into()));
+        }
         let _context = self.runtime.handle().enter();
-        self.future.as_mut().map_or(Poll::Pending, |future| future.poll_unpin(&mut Context::from_waker(waker)))
-    }
-
-    /// Polls after each wakeup, until Python's signal handlers are due.
-    fn poll_without_gil(&mut self, sleeper: &Sleeper, waker: &Waker) -> Poll<Result<T, Failure>> {
-        let until = Instant::now() + SIGNAL_INTERVAL;
-        while let Some(rest) = until.checked_duration_since(Instant::now()) {
-            if !sleeper.is_woken.swap(false, Ordering::Acquire) {
-                thread::park_timeout(rest);
-                continue;
-            }
-            let _no_fork = self.runtime.delay_forks();
-            if let ready @ Poll::Ready(_) = self.poll(waker) {
-                return ready;
-            }
-        }
-        Poll::Pending
+        self.future.as_mut().map_or(Poll::Pending, |future| future.poll_unpin(context))
     }
 }
 
@@ -87,6 +99,29 @@ impl<T> Drop for Work<T> {
 struct Sleeper {
     thread: Thread,
     is_woken: AtomicBool,
+}
+
+impl Sleeper {
+    /// Polls the calls after each wakeup. Returns false if Python's signal handlers are due first.
+    fn poll_until_last_ends(self: &Arc<Self>, calls: &[WaitingCall], runtime: &Runtime) -> bool {
+        let waker = Waker::from(Arc::clone(self));
+        let until = Instant::now() + SIGNAL_INTERVAL;
+        while let Some(rest) = until.checked_duration_since(Instant::now()) {
+            if !self.is_woken.swap(false, Ordering::Acquire) {
+                thread::park_timeout(rest);
+                continue;
+            }
+            let _no_fork = runtime.delay_forks();
+            let mut has_ended = false;
+            for call in calls {
+                has_ended = locked(call).poll_unpin(&mut Context::from_waker(&waker)).is_ready();
+            }
+            if has_ended {
+                return true;
+            }
+        }
+        false
+    }
 }
 
 impl Wake for Sleeper {
@@ -111,13 +146,13 @@ impl Call {
     }
 
     fn take(&self) -> PyResult<Work<Conversion>> {
-        let work = locked(&self.work).take().filter(|work| work.process == Process::current());
-        work.ok_or_else(|| PyRuntimeError::new_err("this call has ended, or belongs to another thread or process"))
+        let work = locked(&self.work).take();
+        work.ok_or_else(|| PyRuntimeError::new_err("this call has ended, or belongs to another thread"))
     }
 }
 
 /// Waits for a future as a blocking call does.
-pub(crate) fn block_on<T: Send>(
+pub(crate) fn block_on<T: Send + 'static>(
     py: Python<'_>,
     future: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> PyResult<T> {
@@ -148,7 +183,7 @@ impl Call {
         }
         let mut work = self.take()?;
         let waker = Arc::new(TaskWaker::default());
-        if let Poll::Ready(outcome) = work.poll(&Waker::from(Arc::clone(&waker))) {
+        if let Poll::Ready(outcome) = work.poll_unpin(&mut Context::from_waker(&Arc::clone(&waker).into())) {
             return Err(PyStopIteration::new_err((finish(py, outcome)?(py)?,)));
         }
         let future = waker.future(py)?;

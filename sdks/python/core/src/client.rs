@@ -46,8 +46,10 @@ impl Link {
         if self.is_closed() {
             return Err(Failure::closed(CLOSED));
         }
+        // This also seeds the thread's random numbers after a fork, before the client draws an id from them.
+        let runtime = runtime::current();
         let client = self.0.client.get_or_try_init(|| {
-            let _context = runtime::current().handle().enter();
+            let _context = runtime.handle().enter();
             self.0.builder.clone().build()
         })?;
         Ok(quorate_client::Client::clone(&client))

@@ -180,6 +180,17 @@ impl Publisher {
         self.settings.link.call(async move { outbox.flush(closes).await })
     }
 
+    /// Unlike `flush`, this waits for no other call. At the exit, the task of such a call may never run again.
+    fn flush_at_exit(&self) -> Call {
+        let outbox = self.outbox();
+        Call::new(true, async move {
+            let Some(publisher) = outbox.built() else { return Ok(()) };
+            publisher.flush_receipts().await;
+            let earlier = outbox.turn.try_lock().ok().and_then(|mut turn| turn.unreported.take());
+            earlier.or(publisher.take_failure()).map_or(Ok(()), |failure| Err(failure.into()))
+        })
+    }
+
     fn resume_keys(&self, keys: Vec<String>) {
         let Some(publisher) = self.outbox().built() else { return };
         if keys.is_empty() {

@@ -200,6 +200,6 @@ pub(crate) fn after_fork(in_child: bool) {
 }
 
 /// Locks a mutex even after a panic, which has already reached its caller as an exception.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn locked<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

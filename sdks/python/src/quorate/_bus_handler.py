@@ -103,9 +103,9 @@ class BusHandler:
                 return span_name, attributes, (payload,)
             return span_name, attributes, (payload, _saga_call(*call) if self._is_step else _bus_call(call))
 
-        core = self._owner._client._core
-        handler = Handler(core, self._function, self._threads, f"{self._kind} {self._name}", prepare, self._encode)
-        self._owner._bus.register(self._kind, self._name, self._options, handler.core)
+        bus, name = self._owner, f"{self._kind} {self._name}"
+        handler = Handler(bus._client._core, self._function, self._threads, name, prepare, self._encode, bus.stop)
+        bus._bus.register(self._kind, self._name, self._options, handler.core)
         return handler
 
     def _encode(self, result: object) -> object:

@@ -1,6 +1,7 @@
 """The SDK's errors and its logger, and checks of arguments."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 lazy import logging
 
@@ -50,8 +51,11 @@ def logger() -> logging.Logger:
 
 def describe(error: BaseException, bytes_max: int) -> str:
     """Formats a handler's exception for the broker, which limits the length."""
-    text = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
-    return truncate(text, bytes_max)
+    name, text = type(error).__name__, ""
+    # The exception's own `__str__` may fail, and the handler's outcome must be reported all the same.
+    with suppress(Exception):
+        text = str(error)
+    return truncate(f"{name}: {text}" if text else name, bytes_max)
 
 
 def truncate(text: str, bytes_max: int) -> str:

@@ -40,7 +40,8 @@ class Handler:
     """Runs a coroutine function on an event loop, and any other function in up to `threads` threads.
 
     `prepare` turns the core's argument into the destination and the attributes of a span, and the function's arguments.
-    `encode` turns the function's result into what the core expects.
+    `encode` turns the function's result into what the core expects. `stop` ends the source of the calls, once their
+    event loop has ended.
     """
 
     def __init__(
@@ -51,8 +52,10 @@ class Handler:
         name: str,
         prepare: Prepare,
         encode: Callable[[Any], object] | None = None,
+        stop: Callable[[], None] = lambda: None,
     ) -> None:
         self._function, self._name, self._prepare, self._encode = function, name, prepare, encode
+        self._stop = stop
         self._context = contextvars.copy_context()
         self._pid = os.getpid()
         self._lock = threading.Lock()
@@ -163,6 +166,7 @@ class Handler:
                 while started:
                     loop.create_task(self._call(started.pop(0)), context=self._context.copy())
         finally:
+            self._stop()
             self.core.close()
         # The tasks that were just created register themselves in their first step.
         await asyncio.sleep(0)

@@ -11,6 +11,7 @@ from . import _core
 from ._errors import QuorateError, logger
 from ._publisher import AsyncPublisher
 from ._sync import wait
+lazy from . import _receipts
 
 
 class Child(Protocol):
@@ -55,18 +56,17 @@ def _finish() -> None:
             with suppress(Exception):  # A consumer has logged its own failure.
                 wait(consumer.close())
         for publisher in publishers([child for child, core in children.copy().items() if not core.closed]):
-            _flush(publisher, children[publisher])
+            _flush(publisher)
     _core.finish_logging()
 
 
-def _flush(publisher: AsyncPublisher, core: _core.Client) -> None:
-    was_blocking, core.blocking = core.blocking, True
+def _flush(publisher: AsyncPublisher) -> None:
     try:
-        wait(publisher.flush())
+        publisher._core.flush_at_exit().wait()
     except QuorateError as error:
         logger().error("a publisher that wasn't closed has failed to store messages: %s", error)
-    finally:
-        core.blocking = was_blocking
+    if publisher._sent and publisher._client.blocking:
+        _receipts.in_thread.resolve()
 
 
 def _after_fork_in_child() -> None:

@@ -95,7 +95,7 @@ class AsyncReplier:
         check_range("concurrency", concurrency, 1, 10_000)
         if os.getpid() in self._handlers:
             raise RuntimeError("the replier was already started")
-        handler = Handler(self._core, function, concurrency, f"request {self._name}", self._prepare, _encode)
+        handler = Handler(self._core, function, concurrency, f"request {self._name}", self._prepare, _encode, self.stop)
         self._handlers[os.getpid()] = handler
         patience = _RECONNECT_SECONDS if self._reconnect_timeout is None else self._reconnect_timeout
         try:
