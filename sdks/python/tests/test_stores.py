@@ -13,6 +13,7 @@ from typing import Any
 
 import grpc
 import pytest
+from proxy import RefusalError, proxies
 from waiting import TIMEOUT, fails, on_event_loop, until
 
 from quorate import (
@@ -113,18 +114,41 @@ def test_racing_writers_lose_no_increment(store: Store) -> None:
     assert entry(store, "count").json() == 30
 
 
-def test_a_retry_after_a_lost_response_writes_nothing(client: Client, store: Store) -> None:
-    put = v1.PutValueRequest(store="settings", key="colour", value=b"red", expected_revision="none", request_id="put")
-    revision = client.call(put, v1.PutValueResponse).revision
-    store.put("colour", "later")
-    assert client.call(put, v1.PutValueResponse).revision == revision
-    assert entry(store, "colour").text == "later"
+def test_a_retry_after_a_lost_response_writes_nothing(store: Store) -> None:
+    def lose_first_response(_node: int, method: str, _request: bytes, response: bytes) -> bytes:
+        if method in unanswered:
+            unanswered.remove(method)
+            store.put("colour", f"after {method}")
+            raise RefusalError("NO_LEADER")
+        return response
 
-    delete = v1.DeleteValueRequest(store="settings", key="colour", request_id="delete")
-    client.call(delete, v1.DeleteValueResponse)
-    store.put("colour", "last")
-    client.call(delete, v1.DeleteValueResponse)
-    assert entry(store, "colour").text == "last"
+    unanswered = {"PutValue", "DeleteValue"}
+    with proxies([os.environ["QUORATE_SERVER"]], lose_first_response) as servers, Client(servers) as proxied:
+        assert proxied.store("settings").put("colour", "red", expected="none") != entry(store, "colour").revision
+        assert entry(store, "colour").text == "after PutValue"
+        proxied.store("settings").delete("colour")
+        assert entry(store, "colour").text == "after DeleteValue"
+
+
+@pytest.mark.parametrize("reason", ["COMPACTED_PAST", "OFFSET_OUT_OF_RANGE"])
+def test_a_watch_starts_again_if_its_positions_are_refused(store: Store, reason: str) -> None:
+    def refuse(_node: int, method: str, _request: bytes, response: bytes) -> bytes:
+        if method == "WatchValues" and refusals:
+            raise RefusalError(refusals.pop(0))
+        return response
+
+    refusals: list[str] = []
+    store.put("colour", "red")
+    with (
+        proxies([os.environ["QUORATE_SERVER"]], refuse) as servers,
+        Client(servers) as proxied,
+        proxied.store("settings").watch(only_new=True) as watch,
+    ):
+        assert next(watch) == CaughtUp()
+        refusals += ["NO_LEADER", reason, reason]
+        store.put("size", "large")
+        assert next(watch) == Reset()
+        assert set(until_caught_up(watch)) == {("colour", "red"), ("size", "large")}
 
 
 @on_event_loop
