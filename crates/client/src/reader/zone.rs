@@ -67,9 +67,9 @@ impl Zone {
 
         let zones = router.zones();
         if !zones.contains(&name) {
-            warn!(topic = %topic.name, "a reader uses the leaders: no node is in zone {name:?}; the zones are {zones:?}");
+            warn!(topic = %topic.name, "reading from leaders: no node is in zone {name:?}; the zones are {zones:?}");
         } else if router.zone_routes(&name).values().all(Option::is_none) {
-            warn!(topic = %topic.name, "a reader uses the leaders: no node in zone {name:?} is available directly");
+            warn!(topic = %topic.name, "reading from leaders: no node in zone {name:?} is available directly");
         }
         Self { name, router, topic, chosen, verdicts: Mutex::default() }
     }
