@@ -6,7 +6,9 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::schedule_service_client::ScheduleServiceClient;
+use quorate_proto::v1::subscription_service_client::SubscriptionServiceClient;
 use quorate_types::{MessageId, Reason};
+use tonic::{Code, Status};
 
 use crate::call::{Answered, call};
 use crate::error::Cause;
@@ -355,10 +357,26 @@ impl Schedules {
     /// which are still published. After a restore, those are the occurrences since the backup.
     ///
     /// # Errors
-    /// `RESOURCE_NOT_FOUND`.
+    /// `RESOURCE_NOT_FOUND`, or that the node is older than 0.6.0. The schedule then stays paused.
     pub async fn resume_and_catch_up(&self, name: &str) -> Result<Schedule, ClientError> {
-        let request = pb::ResumeScheduleRequest { name: name.to_owned(), catch_up: true };
-        present(ask!(self, resume_schedule, "ResumeSchedule", request).into_result()?.schedule)
+        let answered = call(self.client.router(), "ResumeSchedule", |channel| {
+            let name = name.to_owned();
+            Box::pin(async move {
+                // A node that lacks this call also ignores `catch_up`, and would drop the missed occurrences.
+                let target = Some(pb::preview_removal_request::Target::Subscription(name.clone()));
+                let probe = pb::PreviewRemovalRequest { target, ..Default::default() };
+                match SubscriptionServiceClient::new(channel.clone()).preview_removal(probe).await {
+                    Err(status) if status.code() == Code::Unimplemented => {
+                        return Err(Status::unimplemented("the node is too old to catch up; upgrade it first"));
+                    }
+                    Err(status) if status.code() != Code::NotFound => return Err(status),
+                    _ => {}
+                }
+                let request = pb::ResumeScheduleRequest { name, catch_up: true };
+                ScheduleServiceClient::new(channel).resume_schedule(request).await
+            })
+        });
+        present(answered.await.into_result()?.schedule)
     }
 
     /// Publishes a schedule's message once more, now, with the caller's permissions.
