@@ -40,7 +40,7 @@ pub use crate::access::caller::{PLAINTEXT_CLIENT, REMOTE_CLIENT};
 pub use crate::platform::failure::NodeFailure;
 
 pub use crate::access::tokens::JwtKeysError;
-pub use crate::control::membership::exposure::{ExposureError, check_first_start};
+pub use crate::control::membership::exposure::{ExposureError, check as check_exposure, check_first_start};
 pub use crate::control::membership::join::JoinError;
 pub use crate::control::membership::old_cluster::OldClusterError;
 pub use crate::net::tls::{CertificateError, reload_certificates};

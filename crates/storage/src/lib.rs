@@ -65,7 +65,8 @@ pub use log_writer::{BatchReport, Completion, Cork};
 pub use raft_log::{EntrySource, Fetched, LogBounds, PurgeOutcome, RaftLog, Scrub, ScrubProgress};
 pub use records::{ReadRecordsError, RecordReader, StoredBatch, TierBlock, TierSource};
 pub use rocks::{
-    RocksOptions, peek_identity, peek_older_copy, quarantine_database, quarantined_directories, recorded_damage,
+    RocksOptions, peek_cluster_map, peek_identity, peek_older_copy, quarantine_database, quarantined_directories,
+    recorded_damage,
 };
 pub use sim::SimDisk;
 pub use stagger::Stagger;

@@ -24,7 +24,7 @@ mod stall;
 mod wal;
 
 pub(crate) use open::open;
-pub use peek::{peek_identity, peek_older_copy};
+pub use peek::{peek_cluster_map, peek_identity, peek_older_copy};
 pub(crate) use quarantine::unless_missing;
 pub use quarantine::{quarantine_database, quarantined_directories, recorded_damage};
 pub use settings::RocksOptions;

@@ -401,7 +401,7 @@ reasons! {
         "Start the new node with `--join` alone."
     AuthorityNotReady "AUTHORITY_NOT_READY" FAILED_PRECONDITION No Surface
         "The cluster's certificate authority isn't ready: some nodes don't have the current certificates, or no next authority was announced."
-        "Start the nodes that the message names, or run `quorate access ca rotate` first; then try again."
+        "Start the nodes that the message names, or add a node for each that is lost and run `quorate node replace`; then try again. If it names none, run `quorate access ca rotate` first."
     KeyNotFound "KEY_NOT_FOUND" NOT_FOUND No Surface
         "There is no API key with this name and fingerprint."
         "`quorate access key ls` lists the keys."

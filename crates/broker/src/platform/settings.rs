@@ -71,7 +71,8 @@ impl Settings {
     }
 
     /// The first listener that other machines can reach; `None` if there is none, or `cluster.insecure` is set.
-    pub(crate) fn exposed_listener(&self) -> Option<ExposedListener> {
+    #[must_use]
+    pub fn exposed_listener(&self) -> Option<ExposedListener> {
         if self.cluster.insecure {
             return None;
         }

@@ -64,6 +64,8 @@ fn an_open_cluster_listens_beyond_loopback_only_while_it_is_insecure_or_once_it_
             start_alone(&user, &[&exposed]).fails(&[&named, "cluster.insecure=true"]);
         }
         assert!(!user.home().join("data/admin.key").exists());
+        run(&user, &format!("server check --host {HOST} --set=node.data_dir=~/data {}", ALONE.join(" ")))
+            .fails(1, &["the cluster is open", "cluster.insecure=true"]);
 
         let node = start_alone(&user, &["--host", HOST, INSECURE]);
         let remote = format!("--server {HOST}:50051");

@@ -89,7 +89,6 @@ fn a_running_cluster_gives_clients_only_an_authority_whose_key_was_never_in_plai
     cluster.retry("access mode observed");
     cluster.servers[&1].logs("new certificate");
     cluster.run("access ca --timeout 1s").fails(1, &["once all nodes are running"]);
-    eventually("node 3 is named", || cluster.run("node invite --timeout 2s").err.find("AUTHORITY_NOT_READY"));
     assert!(!cluster.path("1/ca.pem").exists());
 
     cluster.start(3, &[]);
@@ -107,4 +106,23 @@ fn a_running_cluster_gives_clients_only_an_authority_whose_key_was_never_in_plai
     let seen = Vec::from_iter(cluster.recordings().iter().flat_map(|recording| secrets(recording)));
     assert!(!seen.is_empty(), "the temporary authority's key proves that this search finds keys");
     assert!(!seen.contains(&secret));
+}
+
+#[test]
+fn a_node_that_is_lost_for_good_must_be_replaced_before_its_cluster_is_secured() {
+    let mut cluster = Tapped::new();
+    (1..=3).for_each(|node| cluster.start(node, &[]));
+    cluster.await_nodes(&[1, 2, 3]);
+    cluster.run("access key create admin --role admin --on * --file admin.key").ok();
+    cluster.kill(3);
+    cluster.retry("access mode observed");
+    cluster.servers[&1].logs("new certificate");
+    eventually("node 3 is down", || cluster.run("access ca rotate --timeout 2s").err.find("AUTHORITY_NOT_READY"));
+    cluster.run("access mode closed").fails(1, &["AUTHORITY_NOT_READY", "quorate node replace"]);
+
+    cluster.run("node invite --file invitation").ok();
+    cluster.start(4, &[&cluster.file_setting("invitation_file", "invitation")]);
+    cluster.retry("node replace 3 4");
+    fs::write(cluster.path("ca.pem"), only_authority(&cluster)).unwrap();
+    cluster.run("--ca-file ca.pem access mode closed").ok();
 }

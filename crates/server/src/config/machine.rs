@@ -8,11 +8,13 @@ use std::path::{Path, PathBuf};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, access};
 use quorate_broker::identity::{self, IdentityError, lock_holder};
-use quorate_broker::node::{ExposureError, check_first_start};
+use quorate_broker::node::{ExposureError, check_exposure, check_first_start};
 use quorate_broker::refuse_older_copy;
-use quorate_model::{NodeId, Reason};
+use quorate_broker::settings::Settings;
+use quorate_model::{ClusterMap, NodeId, Reason};
 use quorate_storage::{
-    NodeIdentity, OpenError, check_key_file, is_conversion_unfinished, peek_identity, peek_older_copy, recorded_damage,
+    NodeIdentity, OpenError, check_key_file, is_conversion_unfinished, peek_cluster_map, peek_identity,
+    peek_older_copy, recorded_damage,
 };
 
 use super::Config;
@@ -37,7 +39,7 @@ pub enum DataDirError {
     /// The directory belongs to another node or cluster, or is an older copy.
     #[error("{0}")]
     Foreign(#[from] IdentityError),
-    /// The directory is new, and the node would expose a cluster that isn't secured.
+    /// The node would expose a cluster that isn't secured.
     #[error(transparent)]
     Exposure(#[from] ExposureError),
 }
@@ -141,8 +143,22 @@ fn contents(config: &Config) -> Result<String, DataDirError> {
             identity::compare(&NodeIdentity { node, ..found }, &settings)?;
             let accepted = if older_copy.is_some() { ", and is an older copy that will be accepted" } else { "" };
             refuse_older_copy(older_copy, &settings)?;
-            Ok(text + accepted)
+            Ok(text + accepted + &exposure(existing, &settings)?)
         }
+    }
+}
+
+/// Fails if a stopped node would refuse to expose its cluster. If the saved cluster map can't decide that, because it
+/// is encrypted or may be outdated, returns the condition as an addition to the report.
+fn exposure(dir: &Path, settings: &Settings) -> Result<String, DataDirError> {
+    let Some(listener) = settings.exposed_listener() else { return Ok(String::new()) };
+    let saved = peek_cluster_map(dir)?.and_then(|map| ClusterMap::decode(&map.into()).ok());
+    match saved.map(|map| check_exposure(settings, &map)) {
+        Some(Ok(())) => Ok(String::new()),
+        Some(Err(refusal)) if lock_holder(dir).is_none() => Err(refusal.into()),
+        Some(Err(_)) | None => Ok(format!(
+            "; {listener}, so the node starts only if the cluster is secured, or with cluster.insecure=true"
+        )),
     }
 }
 

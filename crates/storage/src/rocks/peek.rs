@@ -31,6 +31,15 @@ pub fn peek_older_copy(dir: &Path) -> Result<Option<String>, OpenError> {
     Ok(peek(dir, &keys::older_copy())?.map(|why| String::from_utf8_lossy(&why).into_owned()))
 }
 
+/// Reads the saved cluster map. It is encrypted if the directory is, and the journal may have a newer one unless the
+/// node was stopped in an orderly way.
+///
+/// # Errors
+/// [`OpenError`] if there is a database that can't be read.
+pub fn peek_cluster_map(dir: &Path) -> Result<Option<Vec<u8>>, OpenError> {
+    peek(dir, &keys::cluster_map())
+}
+
 /// Reads a row of the node table. Rows that are only in the journal aren't visible.
 fn peek(dir: &Path, key: &[u8]) -> Result<Option<Vec<u8>>, OpenError> {
     // A missing database is damage only if the file `floor` exists, which records the last synced write. That file is

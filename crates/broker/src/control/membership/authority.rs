@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::future::join_all;
 use quorate_model::access::{AccessMode, Certificates, NodeCertificate, PrivateKey};
 use quorate_model::{
     AccessChange, AccessCommand, AccessRejected, CertificateCommand, ClusterMap, GroupId, MetaCommand, MetaRejected,
@@ -28,6 +29,7 @@ use crate::platform::error::ApiError;
 use crate::platform::limits::PEER_CALL_TIMEOUT;
 use crate::routing::cluster::{Cluster, METADATA_GROUP};
 use crate::routing::map::LeadersMaps;
+use crate::routing::status::status_of;
 
 /// The subject of every cluster's authority.
 const SUBJECT: &str = "Quorate cluster authority";
@@ -101,7 +103,7 @@ pub(crate) fn awaited_nodes(map: &ClusterMap) -> Vec<NodeId> {
     map.nodes.keys().copied().filter(|node| map.access.certificates.awaits(*node)).collect()
 }
 
-/// The certificates (DER, one after another) that clients and new nodes have to trust. There are none until the nodes
+/// The certificates (DER, one after another) that clients have to trust. There are none until the nodes
 /// have stopped trusting a temporary authority.
 pub(crate) fn for_clients(certificates: &Certificates) -> Option<Vec<u8>> {
     let Certificates { authority, other_authority, .. } = certificates;
@@ -141,6 +143,23 @@ pub(crate) fn would_expose_key(cluster: &Cluster, group: GroupId, node: NodeId) 
     let map = cluster.map.current();
     let may_have_key = map.access.mode != AccessMode::Open || !map.access.certificates.authority.is_empty();
     group == GroupId::METADATA && may_have_key && cluster.env.has_tls() && !cluster.is_link_private(node)
+}
+
+/// Refuses to secure a cluster that can't get its lasting authority now, because remote clients would need TLS and
+/// have no certificate to trust.
+pub(crate) async fn check_may_close(cluster: &Cluster) -> Result<(), ApiError> {
+    let map = cluster.map.current();
+    let access = &map.access;
+    if !cluster.env.has_tls() || access.mode == AccessMode::Closed || for_clients(&access.certificates).is_some() {
+        return Ok(());
+    }
+
+    // Just after a start, a node may run although this one has had no heartbeat from it.
+    let silent = map.nodes.keys().copied().filter(|node| !cluster.is_up(*node));
+    let answers = join_all(silent.map(|node| async move { (node, status_of(cluster, node).await) })).await;
+    let down = answers.into_iter().filter(|(_, status)| status.is_none());
+    let nodes = Vec::from_iter(down.map(|(node, _)| node));
+    if nodes.is_empty() { Ok(()) } else { Err(MetaRejected::from(AccessRejected::AuthorityNotKnown { nodes }).into()) }
 }
 
 fn is_temporary(authority: &[u8]) -> bool {

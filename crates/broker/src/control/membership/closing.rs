@@ -32,6 +32,10 @@ const KEY_FILE: &str = "admin.key";
 /// A shell command that prints a new key.
 pub(super) const CREATE_KEY: &str = "echo qk_$(openssl rand -hex 32)";
 
+/// The advice for an initial voter whose data directory is empty although its cluster exists.
+pub(super) const LOST_DISK: &str = "If the cluster exists and this node has lost its disk, create no key, but replace \
+                                    the node (docs/operating/cluster-changes.md)";
+
 /// Why the key of the first administrator can't be used.
 #[derive(Debug, thiserror::Error)]
 #[error("cluster.admin_key_file: {} {why}", file.display())]
@@ -72,7 +76,7 @@ impl AdminKey {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(wrong(format!(
                     "doesn't exist. All nodes in cluster.voters need the same key: create it on one of them with \
-                     `{CREATE_KEY} > {}`, and copy the file to the others",
+                     `{CREATE_KEY} > {}`, and copy the file to the others. {LOST_DISK}",
                     file.display()
                 )));
             }

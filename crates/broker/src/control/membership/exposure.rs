@@ -4,7 +4,7 @@ use futures::future::join_all;
 use quorate_model::access::AccessMode;
 use quorate_model::{ClusterMap, Reason};
 
-use super::closing::{self, CREATE_KEY};
+use super::closing::{self, CREATE_KEY, LOST_DISK};
 use crate::platform::error::ApiError;
 use crate::platform::failure::NodeFailure;
 use crate::platform::settings::{ExposedListener, Settings};
@@ -29,7 +29,7 @@ pub enum ExposureError {
     #[error(
         "{0}, so the new cluster needs an administrator's key. Create one with `{CREATE_KEY} > admin.key`, copy it to \
          all nodes in cluster.voters, and set cluster.admin_key_file. For a cluster that serves anybody, set \
-         cluster.insecure=true instead"
+         cluster.insecure=true instead. {LOST_DISK}"
     )]
     NoKey(ExposedListener),
     /// The node is new, and has nothing with which a secured cluster would admit it.
@@ -42,7 +42,10 @@ pub enum ExposureError {
 }
 
 /// Checks that a node may start with its `saved` cluster map. A node that bootstraps a secured cluster needs no check.
-pub(crate) fn check(config: &Settings, saved: &ClusterMap) -> Result<(), ExposureError> {
+///
+/// # Errors
+/// If other machines can reach the node, and its cluster isn't secured.
+pub fn check(config: &Settings, saved: &ClusterMap) -> Result<(), ExposureError> {
     let Some(listener) = config.exposed_listener() else { return Ok(()) };
     if saved.version > 0 {
         return check_mode(listener, saved.access.mode);
@@ -72,10 +75,10 @@ fn check_mode(listener: ExposedListener, mode: AccessMode) -> Result<(), Exposur
     }
 }
 
-/// Refuses a mode that ends the protection of a secured cluster, if a running node relies on that protection.
+/// Refuses to make a secured cluster open or observed, if a running node relies on its protection.
 pub(crate) async fn check_new_mode(cluster: &Cluster, mode: AccessMode) -> Result<(), ApiError> {
     let map = cluster.map.current();
-    if mode == AccessMode::Closed || map.access.mode != AccessMode::Closed {
+    if map.access.mode != AccessMode::Closed {
         return Ok(());
     }
 

@@ -17,7 +17,7 @@ use quorate_proto::v1;
 use crate::access::caller::{Caller, KEY_PREFIX, hash, hide_keys, new_secret};
 use crate::access::quotas::amounts;
 use crate::access::refusals::merged;
-use crate::control::membership::authority::{for_clients, new_authority, settled_map};
+use crate::control::membership::authority::{check_may_close, for_clients, new_authority, settled_map};
 use crate::control::membership::exposure;
 use crate::control::membership::invitation::Invitation;
 use crate::net::node_tls::certificates_pem;
@@ -74,8 +74,10 @@ unary_operations! {
 impl Session {
     /// Commits an access change, and waits until all reachable nodes have it.
     pub(crate) async fn change_access(&self, change: AccessChange, deadline: Deadline) -> Result<(), ApiError> {
-        if let AccessChange::SetMode(mode) = change {
-            exposure::check_new_mode(&self.cluster, mode).await?;
+        match change {
+            AccessChange::SetMode(AccessMode::Closed) => check_may_close(&self.cluster).await?,
+            AccessChange::SetMode(mode) => exposure::check_new_mode(&self.cluster, mode).await?,
+            _ => {}
         }
         self.refresh_unknown_key().await;
         let by = self.caller.identities(&self.cluster.map.current()).into_owned();
@@ -169,7 +171,14 @@ impl Session {
 
     /// The CA certificate that new nodes trust. It is created shortly after the cluster is first observed or closed.
     async fn authority(&self, deadline: Deadline) -> Result<Vec<u8>, ApiError> {
-        let map = settled_map(&self.cluster, deadline).await?;
+        let map = match settled_map(&self.cluster, deadline).await {
+            // The node that holds the lasting authority up may be lost for good, and its replacement must get in.
+            Err(error) if error.reason() == Reason::AuthorityNotReady => {
+                let trusted = self.cluster.map.current().access.certificates.trusted();
+                return if trusted.is_empty() { Err(error) } else { Ok(trusted) };
+            }
+            settled => settled?,
+        };
         let text = "the cluster was never closed: nodes join it without an invitation";
         for_clients(&map.access.certificates).ok_or_else(|| ApiError::new(Reason::InvitationNotNeeded, text))
     }
