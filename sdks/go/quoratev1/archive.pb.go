@@ -123,8 +123,10 @@ type ExportMetadataResponse struct {
 	Level_5Settings []byte `protobuf:"bytes,26,opt,name=level_5_settings,json=level5Settings,proto3" json:"level_5_settings,omitempty"`
 	// All other settings, in the encoding of `LaterSettings`. Empty: there are none.
 	LaterSettings []byte `protobuf:"bytes,27,opt,name=later_settings,json=laterSettings,proto3" json:"later_settings,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Whether a backup must be encrypted: the node has `storage.key_file`, and the cluster has feature level 7.
+	RequiresEncryption bool `protobuf:"varint,28,opt,name=requires_encryption,json=requiresEncryption,proto3" json:"requires_encryption,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *ExportMetadataResponse) Reset() {
@@ -253,6 +255,13 @@ func (x *ExportMetadataResponse) GetLaterSettings() []byte {
 		return x.LaterSettings
 	}
 	return nil
+}
+
+func (x *ExportMetadataResponse) GetRequiresEncryption() bool {
+	if x != nil {
+		return x.RequiresEncryption
+	}
+	return false
 }
 
 type ExportedWindow struct {
@@ -2276,7 +2285,7 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"withAccess\x12\x17\n" +
 	"\awith_ca\x18\x02 \x01(\bR\x06withCa\x12!\n" +
 	"\freads_owners\x18\x03 \x01(\bR\vreadsOwners\x12'\n" +
-	"\x0freads_passwords\x18\x04 \x01(\bR\x0ereadsPasswords\"\xfb\x04\n" +
+	"\x0freads_passwords\x18\x04 \x01(\bR\x0ereadsPasswords\"\xac\x05\n" +
 	"\x16ExportMetadataResponse\x12\x1f\n" +
 	"\vcluster_map\x18\x01 \x01(\fR\n" +
 	"clusterMap\x12\x17\n" +
@@ -2293,7 +2302,8 @@ const file_quorate_v1_archive_proto_rawDesc = "" +
 	"\x10cleanup_settings\x18\x18 \x01(\fR\x0fcleanupSettings\x12.\n" +
 	"\x13hidden_push_secrets\x18\x19 \x03(\tR\x11hiddenPushSecrets\x12(\n" +
 	"\x10level_5_settings\x18\x1a \x01(\fR\x0elevel5Settings\x12%\n" +
-	"\x0elater_settings\x18\x1b \x01(\fR\rlaterSettingsB\x11\n" +
+	"\x0elater_settings\x18\x1b \x01(\fR\rlaterSettings\x12/\n" +
+	"\x13requires_encryption\x18\x1c \x01(\bR\x12requiresEncryptionB\x11\n" +
 	"\x0f_has_blob_store\"H\n" +
 	"\x0eExportedWindow\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\x04R\atopicId\x12\x1b\n" +

@@ -180,7 +180,7 @@ type MessageStatus struct {
 	// While SCHEDULED or RETRYING: when it is due.
 	NextTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=next_time,json=nextTime,proto3" json:"next_time,omitempty"`
 	// The error text of the last failed attempt, while RUNNING, RETRYING or DEAD. A partition keeps it for a
-	// subscription's newest 100 dead letters.
+	// subscription's newest 100 dead letters. Only for callers who may consume or read the message, or sent it as a task.
 	LastError     string        `protobuf:"bytes,4,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
 	UnknownReason UnknownReason `protobuf:"varint,5,opt,name=unknown_reason,json=unknownReason,proto3,enum=quorate.v1.UnknownReason" json:"unknown_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -770,8 +770,11 @@ func (x *PauseScheduleResponse) GetSchedule() *Schedule {
 }
 
 type ResumeScheduleRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Treats the pause as downtime: `missed` decides which of its occurrences are still published. After a restore, those
+	// are the occurrences since the backup.
+	CatchUp       bool `protobuf:"varint,2,opt,name=catch_up,json=catchUp,proto3" json:"catch_up,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -811,6 +814,13 @@ func (x *ResumeScheduleRequest) GetName() string {
 		return x.Name
 	}
 	return ""
+}
+
+func (x *ResumeScheduleRequest) GetCatchUp() bool {
+	if x != nil {
+		return x.CatchUp
+	}
+	return false
 }
 
 type ResumeScheduleResponse struct {
@@ -1092,9 +1102,10 @@ const file_quorate_v1_schedule_proto_rawDesc = "" +
 	"\x14PauseScheduleRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"I\n" +
 	"\x15PauseScheduleResponse\x120\n" +
-	"\bschedule\x18\x01 \x01(\v2\x14.quorate.v1.ScheduleR\bschedule\"+\n" +
+	"\bschedule\x18\x01 \x01(\v2\x14.quorate.v1.ScheduleR\bschedule\"F\n" +
 	"\x15ResumeScheduleRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"J\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
+	"\bcatch_up\x18\x02 \x01(\bR\acatchUp\"J\n" +
 	"\x16ResumeScheduleResponse\x120\n" +
 	"\bschedule\x18\x01 \x01(\v2\x14.quorate.v1.ScheduleR\bschedule\"G\n" +
 	"\x12RunScheduleRequest\x12\x12\n" +
