@@ -18,7 +18,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use tracing::warn;
 
-use self::keys::Key;
+use self::keys::{Key, ParsedKeys};
 use self::reload::Reloads;
 use super::caller::hash;
 use crate::platform::settings::{JwtConfig, JwtKeys};
@@ -95,6 +95,7 @@ pub struct Tokens {
     reloads: Reloads,
 }
 
+#[derive(Default)]
 struct State {
     /// The file content or HTTP response that the keys were parsed from.
     text: Vec<u8>,
@@ -154,8 +155,9 @@ impl Tokens {
                 Default::default()
             }),
         };
-        let state = Mutex::new(State { text, keys: keys.into(), signers: Vec::new(), verified: BTreeMap::new() });
-        Arc::new(Self { config, state, reloads: Reloads::default() })
+        let tokens = Self { config, state: Mutex::default(), reloads: Reloads::default() };
+        tokens.replace(text, keys);
+        Arc::new(tokens)
     }
 
     /// Fails if the keys can't be used.
@@ -164,10 +166,15 @@ impl Tokens {
     }
 
     /// Installs the keys if they have changed. Tokens signed by a removed key become invalid.
-    fn replace(&self, text: Vec<u8>, keys: Vec<Key>) -> bool {
+    fn replace(&self, text: Vec<u8>, keys: ParsedKeys) -> bool {
         let mut state = self.state();
         if state.text == text {
             return false;
+        }
+        let ParsedKeys { usable: keys, skipped } = keys;
+        for key in skipped {
+            let from = &self.config.keys;
+            warn!("{from}: key {key} is skipped, because it isn't a valid RSA, ECDSA or Ed25519 key for signatures");
         }
         let mut signers = std::mem::take(&mut state.signers);
         signers.retain(|(signer, algorithm, is_signed)| {

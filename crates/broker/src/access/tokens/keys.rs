@@ -33,6 +33,14 @@ pub(super) struct Key {
     pub(super) algorithms: Vec<Algorithm>,
 }
 
+/// The keys in a file, or at a URL.
+#[derive(Default)]
+pub(super) struct ParsedKeys {
+    pub(super) usable: Vec<Key>,
+    /// The ids or positions of the keys that can't be used, except those that are meant for encryption.
+    pub(super) skipped: Vec<String>,
+}
+
 /// A JSON Web Key Set. Each key is parsed separately, so that one of an unknown type doesn't spoil the others.
 #[derive(Deserialize)]
 struct KeySet {
@@ -110,7 +118,7 @@ fn decode(text: &str) -> Option<Vec<u8>> {
 }
 
 /// The content of a file or URL, and the keys in it.
-type LoadedKeys = (Vec<u8>, Vec<Key>);
+type LoadedKeys = (Vec<u8>, ParsedKeys);
 
 /// Loads the identity provider's current keys.
 pub(super) async fn load(keys: &JwtKeys) -> Result<LoadedKeys, JwtKeysError> {
@@ -139,25 +147,34 @@ pub(super) fn read(path: &Path) -> Result<LoadedKeys, String> {
 }
 
 /// The keys in a JSON Web Key Set, or in PEM format.
-pub(super) fn parse(content: &[u8]) -> Result<Vec<Key>, String> {
+pub(super) fn parse(content: &[u8]) -> Result<ParsedKeys, String> {
     let pem = pem::text(content);
-    let keys: Vec<Key> = if pem.contains(PEM_BEGIN) {
+    let mut keys = ParsedKeys::default();
+    if pem.contains(PEM_BEGIN) {
         let sections = pem.split(PEM_BEGIN).skip(1).map(|section| format!("{PEM_BEGIN}{section}"));
-        let key = |section: String| {
+        for (number, section) in (1..).zip(sections) {
             let bytes = section.as_bytes();
             let parsed = DecodingKey::from_rsa_pem(bytes)
                 .or_else(|_| DecodingKey::from_ec_pem(bytes))
                 .or_else(|_| DecodingKey::from_ed_pem(bytes));
-            Key::new(None, parsed.ok()?)
-        };
-        sections.filter_map(key).collect()
+            match parsed.ok().and_then(|key| Key::new(None, key)) {
+                Some(key) => keys.usable.push(key),
+                None => keys.skipped.push(format!("number {number}")),
+            }
+        }
     } else {
         let neither = |why: String| format!("isn't a JSON Web Key Set or a public key in PEM format: {why}");
         let json = text::decode(content).map_err(|error| neither(error.to_string()))?;
         let set: KeySet = serde_json::from_str(&json).map_err(|error| neither(error.to_string()))?;
-        set.keys.into_iter().filter_map(|jwk| Key::of_jwk(serde_json::from_value(jwk).ok()?)).collect()
-    };
-    if keys.is_empty() {
+        for (number, jwk) in (1..).zip(&set.keys) {
+            match Jwk::deserialize(jwk).ok().and_then(Key::of_jwk) {
+                Some(key) => keys.usable.push(key),
+                None if jwk["use"] == "enc" => {}
+                None => keys.skipped.push(jwk.get("kid").map_or_else(|| format!("number {number}"), Value::to_string)),
+            }
+        }
+    }
+    if keys.usable.is_empty() {
         return Err("contains no public key for RSA, ECDSA or Ed25519 signatures".to_owned());
     }
     Ok(keys)

@@ -268,7 +268,14 @@ fn a_token_stays_valid_until_its_own_key_is_withdrawn() {
 #[test]
 fn the_id_of_a_key_keeps_its_characters_outside_ascii() {
     let keys = keys::parse(set(&[Signer::ec().jwk(&json!({"kid": "clé"}))]).as_bytes()).unwrap();
-    assert_eq!(keys[0].id.as_deref(), Some("clé"));
+    assert_eq!(keys.usable[0].id.as_deref(), Some("clé"));
+}
+
+#[test]
+fn skipped_keys_are_named_unless_they_are_meant_for_encryption() {
+    let members = [json!({}), json!({"kid": "broken", "x": "?"}), json!({"use": "enc"}), json!({"kty": "AKP"})];
+    let keys = keys::parse(set(&members.map(|members| Signer::ec().jwk(&members))).as_bytes()).unwrap();
+    assert_eq!(keys.skipped, ["\"broken\"", "number 4"]);
 }
 
 #[test]
