@@ -99,7 +99,7 @@ pub struct Restored {
     pub missing_blobs: Vec<MissingBlob>,
     /// The subscriptions that deliver nothing, because an owner has lost a permission.
     pub stopped: Vec<String>,
-    /// The schedules and push subscriptions of the restored topics.
+    /// The schedules and push subscriptions of the restored topics, and those of `skipped` that are still paused.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub senders: Vec<Sender>,
     /// The kinds of state that this restore doesn't copy.
@@ -137,11 +137,12 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
 
     // These steps only read, so a refusal leaves the target unchanged.
     restorer.check_exposure().await?;
-    let (originals, skipped) = unfinished(restorer.select(&exported.map).await?, &exported.map)?;
+    let (originals, skipped, paused) = unfinished(restorer.select(&exported.map).await?, &exported.map)?;
     let blobs = restorer.find_blobs(&originals, &exported).await?;
     let mut report = restorer.check(&originals, &exported.map, &blobs).await?;
     let ca = if options.with_ca { Some(authority::load(store, run.time_ms).await?) } else { None };
     report.warnings.iter().for_each(|warning| warn(warning));
+    report.senders = paused;
 
     // Access control is restored before the topics, so that the topics of a closed cluster are never open.
     if options.with_access {
@@ -285,7 +286,7 @@ impl Restorer<'_> {
         let unowned = copies.iter().flat_map(|(original, copy)| owners::lost(original, copy.id, &opened));
         report.not_restored.extend(risks::lost_owners(&Vec::from_iter(unowned)));
         let senders = complete.iter().flat_map(|(_, copy)| senders::of_opened(copy.id, &newest, &opened, true));
-        report.senders = senders.collect();
+        report.senders.extend(senders);
         Ok(())
     }
 }
@@ -309,9 +310,11 @@ async fn copy_settings(target: &Cluster, originals: &[Original]) -> Result<Arc<C
 }
 
 /// Splits the selected topics into those to restore, and the names of those that an earlier restore has finished.
-fn unfinished(selected: Vec<Original>, map: &ClusterMap) -> Result<(Vec<Original>, Vec<TopicName>)> {
+/// Also returns the senders of the finished topics that are still paused.
+fn unfinished(selected: Vec<Original>, map: &ClusterMap) -> Result<(Vec<Original>, Vec<TopicName>, Vec<Sender>)> {
     let mut originals = Vec::new();
     let mut finished = Vec::new();
+    let mut paused = Vec::new();
     for original in selected {
         let begun =
             map.topics.get(&original.name).and_then(|copy| map.imports.get(&copy.id)).filter(|it| !it.is_finished);
@@ -320,13 +323,16 @@ fn unfinished(selected: Vec<Original>, map: &ClusterMap) -> Result<(Vec<Original
         {
             return Err(Error::OtherTime { topic: original.name, until_ms });
         }
-        match original.copy_in(map)?.and_then(|copy| map.imports.get(&copy.id)) {
-            Some(import) if import.is_finished => finished.push(original.name),
-            Some(import) if import.synced_ms > 0 => {
+        match original.copy_in(map)?.and_then(|copy| map.imports.get_key_value(&copy.id)) {
+            Some((copy, import)) if import.is_finished => {
+                paused.extend(senders::still_paused(&original, *copy, map));
+                finished.push(original.name);
+            }
+            Some((_, import)) if import.synced_ms > 0 => {
                 return Err(Error::Refused(format!("topic {} is a mirror; promote it or delete it", original.name)));
             }
             _ => originals.push(original),
         }
     }
-    Ok((originals, finished))
+    Ok((originals, finished, paused))
 }

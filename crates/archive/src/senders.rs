@@ -7,6 +7,8 @@ use quorate_model::meta::owned::{OwnedKind, OwnedResource};
 use quorate_model::{ClusterMap, TopicId};
 use serde::Serialize;
 
+use crate::original::Original;
+
 /// A schedule or a push subscription of a restored or promoted topic.
 #[derive(Clone, Debug, Serialize)]
 pub struct Sender {
@@ -34,6 +36,17 @@ fn of_topic(topic: TopicId, map: &ClusterMap) -> Vec<OwnedResource> {
     let mut resources = map.owned_resources(Some(topic));
     resources.retain(|it| it.kind.is_sender());
     resources
+}
+
+/// Lists the senders that ran in the original, and are paused in the copy that an earlier restore has opened. That
+/// restore may have been interrupted before it could report them.
+pub(crate) fn still_paused(original: &Original, copy: TopicId, target: &ClusterMap) -> Vec<Sender> {
+    let mut running = of_topic(original.topic.id, &original.map);
+    running.retain(|sender| !sender.is_paused && !sender.is_stopped);
+    let was_running = |copy: &OwnedResource| running.iter().any(|it| it.kind == copy.kind && it.name == copy.name);
+
+    let paused = of_topic(copy, target).into_iter().filter(|sender| sender.is_paused && was_running(sender));
+    paused.map(|sender| Sender { kind: sender.kind, name: sender.name, state: SenderState::Paused }).collect()
 }
 
 /// Describes the senders of a topic, given the cluster maps from before and after it was opened to clients. `paused`

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -155,8 +156,16 @@ fn the_command_that_a_restore_prints_resumes_exactly_the_running_senders_with_th
     run("quorate schedule pause billing; quorate subscription pause hook");
 
     // The user's context names the original, so the command must name the copy. It still accepts `--paused`.
-    let notes = run(&format!("quorate restore backup --paused --server {} 2>&1", restored.servers()[0]));
-    run(notes.lines().find(|line| line.starts_with("  quorate ")).unwrap());
+    let restore = |options: &str| {
+        let notes = run(&format!("quorate restore backup {options} --server {} 2>&1 || true", restored.servers()[0]));
+        notes.lines().find(|line| line.starts_with("  quorate ")).map(str::to_owned)
+    };
+    let resume = restore("--paused").unwrap();
+    // An interrupted restore may have printed nothing, so its repetition prints the command too.
+    let words = |command: &str| BTreeSet::from_iter(command.split(' ').map(str::to_owned));
+    assert_eq!(words(&restore("").unwrap()), words(&resume));
+    run(&resume);
+    assert_eq!(restore(""), None);
 
     assert_each_once(&missed, || planned(&restored, "ticks"));
     let state = |name| restored.line(&format!("schedule get {name} -o json")).ok().object()["state"] == "paused";

@@ -95,6 +95,12 @@ impl Connect {
         Ok(if self.tls(target.tls)?.is_some() { Vec::new() } else { target.servers })
     }
 
+    /// Whether no request can cross the network in plaintext. A client with a key and no TLS uses only loopback.
+    pub(crate) fn is_private(&self) -> Result<bool, Failure> {
+        let target = context::target(&self.server)?;
+        Ok(self.tls(target.tls)?.is_some() || self.key_file().or(target.key_file).is_some())
+    }
+
     /// Builds a client with these retry settings.
     pub(crate) fn client_with(&self, retry: RetrySettings) -> Result<Client, Failure> {
         let target = context::target(&self.server)?;

@@ -28,9 +28,13 @@ quorate backup prune whole --keep 0s; quorate backup verify whole",
     };
 
     let restore = "quorate restore whole --with-access --with-ca";
-    typed(&open, directory, "quorate restore plain --with-access --with-ca").fails(1, &["created without it"]);
+    typed(&open, directory, "quorate restore plain --with-access --with-ca --key-file root.key")
+        .fails(1, &["created without it"]);
     typed(&open, directory, "quorate restore whole --with-ca").fails(2, &["--with-access"]);
-    typed(&open, directory, restore).fails(1, &["PERMISSION_DENIED", "--key-file"]);
+    // A client without a key would send the private key to any address in plaintext.
+    typed(&open, directory, restore).fails(2, &["--key-file"]);
+    let anonymous = format!("echo qk_unknown > unknown.key; {restore} --key-file unknown.key");
+    typed(&open, directory, &anonymous).fails(1, &["PERMISSION_DENIED", "--key-file"]);
     assert_eq!(open.line("access ca").text(), "", "an anonymous caller can't plant an authority");
     let restored = typed(&open, directory, &format!("{restore} --key-file root.key")).ok();
     assert!(!restored.err.contains("certificate authority"), "{}", restored.err);

@@ -57,6 +57,12 @@ pub(crate) struct Restore {
 
 impl Restore {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
+        // A node refuses such a caller too, but only once the request has carried the CA's private key to it.
+        if self.with_ca && !connect.is_private()? {
+            return Err(Failure::usage("--with-ca needs an administrator's key")
+                .advise("add --key-file, and run the command on a node unless you also pass --ca-file"));
+        }
+
         let options = restore::Options {
             topics: Selection(self.topic.clone()),
             rename: self.rename.clone(),
@@ -77,6 +83,7 @@ impl Restore {
             .iter()
             .for_each(|topic| notice!("warning: topic {topic} was restored or promoted before, and is left as it is"));
         if done.topics.is_empty() {
+            report_senders(&done.senders, connect, true);
             return Err(match missing(&done) {
                 Some((what, advice)) => Failure::new(what).advise(advice),
                 None => Failure::new("nothing was restored")
