@@ -11,7 +11,7 @@ import pydantic
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, status, texts, until
 
-from quorate import AsyncClient, Client, Message, Request, Retention, Step
+from quorate import AsyncClient, Client, Committed, Message, Request, Retention, Step
 
 if TYPE_CHECKING:
     from quorate import BusCall, SagaCall
@@ -73,6 +73,26 @@ async def test_a_stopping_replier_answers_its_running_request(client: Client) ->
 
         await replier.start(answer)
         assert (await aio.request("last", timeout=30)).text == "bye"
+
+
+def test_a_transaction_that_is_repeated_with_its_id_and_delivery_is_a_duplicate(client: Client, jobs: None) -> None:
+    client.topics.create("results")
+    client.publish("jobs", "input")
+    with client.subscriber("workers") as deliveries:
+        job = next(deliveries)
+
+        def commit(id: str) -> Committed:
+            transaction = client.transaction(id)
+            transaction.publish("results", "output")
+            transaction.ack(job)
+            return transaction.commit()
+
+        first, repeat = commit("job-1"), commit("job-1")
+        assert (first.duplicate, repeat.duplicate, repeat.message_ids) == (False, True, first.message_ids)
+        with fails("DELIVERY_LOST"):
+            commit("job-2")
+    until(lambda: texts(client, "results"))
+    assert texts(client, "results") == ["output"]
 
 
 def test_a_transaction_publishes_and_acknowledges_once(client: Client, jobs: None) -> None:

@@ -1,12 +1,13 @@
 """Transactions and half messages."""
 
+import weakref
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self, Unpack
 lazy import copy
 
 from . import _core
-from ._delivery import AsyncDelivery, Delivery
+from ._delivery import AsyncDelivery, BaseDelivery, Delivery
 from ._message import Message, MessageOptions, Seconds, as_message, seconds
 from ._sync import _blocking, _Context, _forward
 from ._tracing import call_span
@@ -27,6 +28,11 @@ class Committed:
     duplicate: bool
 
 
+# The id and the result of the transaction that has acknowledged a delivery. The core forgets a settled delivery's
+# ack id, so the broker can't be asked whether a later transaction is a repeat.
+_commits: weakref.WeakKeyDictionary[BaseDelivery, tuple[str, Committed]] = weakref.WeakKeyDictionary()
+
+
 class AsyncTransaction:
     """Publishes to any topics and acknowledges deliveries, all or nothing. From `client.transaction`.
 
@@ -36,8 +42,7 @@ class AsyncTransaction:
     def __init__(self, core: _core.Client, id: str | None) -> None:
         self._client, self._id = core, id or None
         self._messages: list[tuple[str, Message]] = []
-        self._deliveries: list[_core.Delivery] = []
-        self._subscription = ""
+        self._deliveries: dict[BaseDelivery, _core.Delivery] = {}
         self._sent: _core.Transaction | None = None
         self._is_held = False
 
@@ -52,11 +57,15 @@ class AsyncTransaction:
 
     async def commit(self) -> Committed:
         """Commits. After an error, calling it again is safe. `DELIVERY_LOST`: a message was already acknowledged."""
+        if not self._sent and (earlier := self._earlier_commit()):
+            return replace(earlier, duplicate=True)
         with self._span():
             committed = Committed(*await self._complete(is_held=False).commit())
-        for delivery in self._deliveries:
+        for delivery, lease in self._deliveries.items():
             # The commit has settled the message. This ack frees the subscriber's credit.
-            delivery.ack_later()
+            lease.ack_later()
+            if self._id:
+                _commits[delivery] = self._id, committed
         return committed
 
     async def hold(
@@ -83,24 +92,28 @@ class AsyncTransaction:
         if self._sent:
             raise RuntimeError("a transaction can't be changed after commit() or hold()")
 
-    def _ack(self, delivery: AsyncDelivery | Delivery) -> None:
+    def _ack(self, delivery: BaseDelivery) -> None:
         self._check_unsent()
         if delivery._core is None:
             raise ValueError("a transaction can't acknowledge a fake delivery; test this handler with a cluster")
-        if self._subscription not in ("", delivery.subscription):
-            raise ValueError(f"the transaction acknowledges deliveries of {self._subscription}, not of others")
-        self._subscription = delivery.subscription
-        self._deliveries.append(delivery._core)
+        self._deliveries[delivery] = delivery._core
+
+    def _earlier_commit(self) -> Committed | None:
+        """Returns the result of a transaction with this id that has acknowledged one of the deliveries."""
+        found = (_commits[delivery] for delivery in self._deliveries if delivery in _commits)
+        return next((committed for id, committed in found if id == self._id), None)
 
     def _complete(self, *, is_held: bool) -> _core.Transaction:
         if self._is_held != is_held:
             self._check_unsent()
-        self._sent = self._sent or _core.Transaction(self._client, self._id, self._messages, self._deliveries)
+        if not self._sent:
+            self._sent = _core.Transaction(self._client, self._id, self._messages, list(self._deliveries.values()))
         self._is_held = is_held
         return self._sent
 
     def _span(self) -> AbstractContextManager[object]:
-        return call_span("send", self._messages[0][0] if self._messages else self._subscription)
+        subscription = next((delivery.subscription for delivery in self._deliveries), "")
+        return call_span("send", self._messages[0][0] if self._messages else subscription)
 
 
 class Transaction(_Context[AsyncTransaction]):
