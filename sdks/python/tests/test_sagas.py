@@ -65,6 +65,21 @@ async def test_a_timeout_and_results_that_cannot_be_stored_are_failed_attempts(c
         assert await bus.execute_saga(saga, "o/1", Order(0)) == ended
 
 
+def test_each_failed_attempt_is_logged_once(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    async def charge(_: object, call: SagaCall) -> None:
+        if call.attempt == 1:
+            raise OSError("bank down")
+        await asyncio.Event().wait()
+
+    bus = client.bus("shop", "orders")
+    bus.register_action_handler("charge", charge, retry=0)
+    with bus:
+        bus.execute_saga(bus.create_saga("order", [Step("charge", attempts=2, timeout=1)]), "o", timeout=TIMEOUT)
+    raised, late = (record for record in caplog.records if "fail" in record.message or "outlasted" in record.message)
+    assert raised.exc_text and "OSError: bank down" in raised.exc_text
+    assert "outlasted its timeout" in late.message
+
+
 def test_an_operator_retries_and_skips_a_stuck_compensation(client: Client) -> None:
     def fail(_: object) -> None:
         raise OSError("bank down")

@@ -129,11 +129,18 @@ fn run_step(
     let trace = [("traceparent", attempt.traceparent), ("tracestate", attempt.tracestate)];
     let trace: Attributes =
         trace.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name.into(), value)).collect();
-    let until = (SystemTime::now() + limit).duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-    let call = (attempt.saga_id, attempt.key, attempt.attempt, attempt.results, until);
-    handler
-        .call_within(limit, (attempt.input.into_bytes(), trace, call), |result| result.extract())
-        .map_err(handler_error)
+    let deadline = SystemTime::now() + limit;
+    let until = deadline.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+    let call = (attempt.saga_id, attempt.key.clone(), attempt.attempt, attempt.results, until);
+    handler.call_within(limit, (attempt.input.into_bytes(), trace, call), |result| result.extract()).map_err(
+        move |raised| {
+            // Python logs no exception for a call that is cancelled.
+            if SystemTime::now() >= deadline {
+                tracing::warn!(key = attempt.key, attempt = attempt.attempt, "an attempt has outlasted its timeout");
+            }
+            handler_error(raised)
+        },
+    )
 }
 
 fn handler_error(raised: Raised) -> HandlerError {

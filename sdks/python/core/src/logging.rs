@@ -37,7 +37,10 @@ pub(crate) struct PythonLogger;
 
 impl Subscriber for PythonLogger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && ["quorate", "_core"].iter().any(|name| metadata.target().starts_with(name))
+        let target = metadata.target();
+        // Python logs the failed attempts of a saga's step itself, with their tracebacks.
+        let is_failed_step = target == "quorate_client::bus::attempts" && metadata.fields().field("attempt").is_some();
+        metadata.is_event() && !is_failed_step && ["quorate", "_core"].iter().any(|name| target.starts_with(name))
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
