@@ -83,7 +83,8 @@ def test_a_repeated_erasure_starts_no_further_one(operator: Client) -> None:
 def test_the_interval_of_erasures_is_set_kept_and_removed(operator: Client) -> None:
     def erase(every: timedelta | None) -> timedelta | None:
         """Returns the interval that the cluster has afterwards."""
-        operator.call(v1.EraseClusterRequest(every=duration(every)), v1.EraseClusterResponse)
+        request = v1.EraseClusterRequest(every=None if every is None else duration(every))
+        operator.call(request, v1.EraseClusterResponse)
         erasure = operator.call(v1.GetErasureRequest(), v1.GetErasureResponse)
         return erasure.every.ToTimedelta() if erasure.HasField("every") else None
 

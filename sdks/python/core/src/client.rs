@@ -79,6 +79,15 @@ impl Link {
         })
     }
 
+    /// Like [`Link::call`], for work that needs the Rust client.
+    pub(crate) fn with_client<T, F>(&self, work: impl FnOnce(quorate_client::Client) -> F) -> PyResult<Call>
+    where
+        T: for<'py> IntoPyObject<'py> + Send + 'static,
+        F: Future<Output = Result<T, Failure>> + Send + 'static,
+    {
+        Ok(self.call(work(self.client()?)))
+    }
+
     pub(crate) fn is_blocking(&self) -> bool {
         self.0.is_blocking.load(Ordering::Relaxed)
     }
@@ -185,8 +194,19 @@ impl Client {
     }
 
     fn refresh_topic(&self, name: String) -> PyResult<Call> {
-        let cluster = self.link.client()?.cluster();
-        Ok(self.link.call(async move { Ok(cluster.refresh_topic(&name).await?) }))
+        self.link.with_client(async move |client| Ok(client.cluster().refresh_topic(&name).await?))
+    }
+
+    fn redrive(&self, subscription: String, filter: String, message_id: String) -> PyResult<Call> {
+        self.link.with_client(async move |client| {
+            let totals =
+                client.subscriptions().redrive(subscription).filter(filter).message_id(message_id).run().await?;
+            Ok((totals.redriven, totals.unavailable))
+        })
+    }
+
+    fn delete_schedule(&self, name: String) -> PyResult<Call> {
+        self.link.with_client(async move |client| Ok(client.schedules().delete(&name).await?))
     }
 
     fn sleep(&self, seconds: f64) -> PyResult<Call> {

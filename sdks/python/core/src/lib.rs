@@ -29,8 +29,6 @@ mod wakeups;
 
 use std::time::Duration;
 
-use pyo3::exceptions::PyRuntimeError;
-use pyo3::panic::PanicException;
 use pyo3::prelude::*;
 
 use crate::error::Failure;
@@ -45,54 +43,43 @@ pub(crate) fn duration(name: &str, seconds: f64) -> Result<Duration, Failure> {
 }
 
 #[pymodule]
-fn _core(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    let py = module.py();
-    // As a mere `BaseException`, a panic would pass `except Exception`, and end a web server's worker.
-    py.get_type::<PanicException>().setattr("__bases__", (py.get_type::<PyRuntimeError>(),))?;
-    // This fails only if the module is initialised again.
-    let _ = tracing::subscriber::set_global_default(logging::PythonLogger);
-    module.add_function(wrap_pyfunction!(logging::finish_logging, module)?)?;
-    module.add_function(wrap_pyfunction!(runtime::after_fork, module)?)?;
-    module.add_function(wrap_pyfunction!(runtime::before_fork, module)?)?;
-    module.add_function(wrap_pyfunction!(sockets::take_sockets, module)?)?;
-    module.add_class::<call::Call>()?;
-    module.add_class::<client::Client>()?;
-    module.add_class::<delivery::Delivery>()?;
-    module.add_class::<handlers::Handler>()?;
-    module.add_class::<handlers::Invocation>()?;
-    module.add_class::<reader::Reader>()?;
-    module.add_class::<subscriber::Subscriber>()?;
-    module.add_class::<wakeups::Wakeups>()?;
-    register_publishing(module)?;
-    register_services(module)?;
-    Ok(())
-}
+mod _core {
+    use pyo3::exceptions::PyRuntimeError;
+    use pyo3::panic::PanicException;
+    use pyo3::prelude::*;
 
-fn register_publishing(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_function(wrap_pyfunction!(blobs::in_thread, module)?)?;
-    module.add_function(wrap_pyfunction!(blobs::publish_blob, module)?)?;
-    module.add_function(wrap_pyfunction!(blobs::read_blob, module)?)?;
-    module.add_function(wrap_pyfunction!(envelope::public_key, module)?)?;
-    module.add_function(wrap_pyfunction!(message::check_options, module)?)?;
-    module.add_function(wrap_pyfunction!(message::message_id, module)?)?;
-    module.add_function(wrap_pyfunction!(transaction::decide, module)?)?;
-    module.add_class::<envelope::Keyring>()?;
-    module.add_class::<envelope::Opener>()?;
-    module.add_class::<envelope::Sealer>()?;
-    module.add_class::<publisher::Publisher>()?;
-    module.add_class::<receipts::Receipt>()?;
-    module.add_class::<receipts::Watcher>()?;
-    module.add_class::<streams::Streams>()?;
-    module.add_class::<transaction::Transaction>()
-}
+    #[pymodule_export]
+    use crate::{
+        blobs::{in_thread, publish_blob, read_blob},
+        bus::Bus,
+        bus_handlers::MessageCall,
+        call::Call,
+        client::Client,
+        delivery::Delivery,
+        envelope::{Keyring, Opener, Sealer, public_key},
+        handlers::{Handler, Invocation},
+        logging::finish_logging,
+        message::{check_options, message_id},
+        message_status::Messages,
+        publisher::Publisher,
+        reader::Reader,
+        receipts::{Receipt, Watcher},
+        requests::{Replier, gather, request},
+        runtime::{after_fork, before_fork},
+        sockets::take_sockets,
+        store::{Changes, Store},
+        streams::Streams,
+        subscriber::Subscriber,
+        transaction::{Transaction, decide},
+        wakeups::Wakeups,
+    };
 
-fn register_services(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_function(wrap_pyfunction!(requests::gather, module)?)?;
-    module.add_function(wrap_pyfunction!(requests::request, module)?)?;
-    module.add_class::<bus::Bus>()?;
-    module.add_class::<bus_handlers::MessageCall>()?;
-    module.add_class::<message_status::Messages>()?;
-    module.add_class::<requests::Replier>()?;
-    module.add_class::<store::Changes>()?;
-    module.add_class::<store::Store>()
+    #[pymodule_init]
+    fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
+        // This fails only if the module is initialised again.
+        let _ = tracing::subscriber::set_global_default(crate::logging::PythonLogger);
+        // As a mere `BaseException`, a panic would pass `except Exception`, and end a web server's worker.
+        let py = module.py();
+        py.get_type::<PanicException>().setattr("__bases__", (py.get_type::<PyRuntimeError>(),))
+    }
 }

@@ -4,12 +4,13 @@ use std::time::SystemTime;
 
 use pyo3::exceptions::PyTimeoutError;
 use pyo3::prelude::*;
-use quorate_client::{MessageQuery, MessageState, MessageStatus, Start};
+use quorate_client::{MessageQuery, MessageState, MessageStatus};
 
 use crate::call::Call;
 use crate::client::{Client, Link};
 use crate::error::Failure;
 use crate::message::Received;
+use crate::reader::Position;
 use crate::{FOREVER, duration};
 
 const STATE_PREFIX: &str = "MESSAGE_STATE_";
@@ -44,57 +45,46 @@ impl Messages {
     }
 
     fn status(&self, subscription: String, id: String) -> PyResult<Call> {
-        let messages = self.0.client()?.messages();
-        Ok(self.0.call(async move { Ok(status_fields(messages.status(&subscription, id).await?)) }))
+        self.0.with_client(async move |client| Ok(status_fields(client.messages().status(&subscription, id).await?)))
     }
 
     fn wait(&self, subscription: String, id: String, timeout: Option<f64>) -> PyResult<Call> {
-        let messages = self.0.client()?.messages();
-        Ok(self
-            .0
-            .call(async move { within(timeout, messages.wait(&subscription, id, FOREVER)).await.map(status_fields) }))
+        self.0.with_client(async move |client| {
+            within(timeout, client.messages().wait(&subscription, id, FOREVER)).await.map(status_fields)
+        })
     }
 
     fn cancel(&self, subscription: String, id: String, even_if_running: bool) -> PyResult<Call> {
-        let messages = self.0.client()?.messages();
-        Ok(self.0.call(async move {
+        self.0.with_client(async move |client| {
             let outcome = if even_if_running {
-                messages.cancel_even_if_running(&subscription, id).await?
+                client.messages().cancel_even_if_running(&subscription, id).await?
             } else {
-                messages.cancel(&subscription, id).await?
+                client.messages().cancel(&subscription, id).await?
             };
             Ok((outcome.cancelled, status_fields(outcome.status)))
-        }))
+        })
     }
 
     fn list_by_state(
         &self,
         subscription: String,
         states: Vec<String>,
-        start: (String, u64),
+        start: Position,
         filter: String,
         limit: usize,
         newest_first: bool,
     ) -> PyResult<Call> {
-        let messages = self.0.client()?.messages();
         let state = |name: String| MessageState::from_str_name(&format!("{STATE_PREFIX}{}", name.to_uppercase()));
         let states: Vec<MessageState> = states.into_iter().filter_map(state).collect();
-        let (kind, number) = start;
-        let start = match (kind.as_str(), number) {
-            ("offset", offset) => Start::Offset(offset),
-            ("time", ms) => Start::Time(ms),
-            ("latest", _) => Start::Latest,
-            _ => Start::Earliest,
-        };
-        let query = MessageQuery { start: Some(start), filter, ..MessageQuery::default() };
-        Ok(self.0.call(async move {
+        let query = MessageQuery { start: Some(start.0), filter, ..MessageQuery::default() };
+        self.0.with_client(async move |client| {
             let found = if newest_first {
-                messages.list_newest_by_state(&subscription, &states, &query, limit).await?
+                client.messages().list_newest_by_state(&subscription, &states, &query, limit).await?
             } else {
-                messages.list_by_state(&subscription, &states, &query, limit).await?
+                client.messages().list_by_state(&subscription, &states, &query, limit).await?
             };
             let fields = found.into_iter().map(|(message, status)| (Received::from(message), status_fields(status)));
             Ok(fields.collect::<Vec<_>>())
-        }))
+        })
     }
 }

@@ -30,13 +30,30 @@ pub(crate) struct Reader {
     source: PerProcess<Source>,
 }
 
+/// The result of Python's `start_of`.
+#[derive(Clone, Copy)]
+pub(crate) struct Position(pub(crate) Start);
+
+impl FromPyObject<'_, '_> for Position {
+    type Error = PyErr;
+
+    fn extract(source: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        let (kind, number): (String, u64) = source.extract()?;
+        Ok(Self(match kind.as_str() {
+            "offset" => Start::Offset(number),
+            "time" => Start::Time(number),
+            "latest" => Start::Latest,
+            _ => Start::Earliest,
+        }))
+    }
+}
+
 /// The settings of Python's `AsyncReader`.
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
 struct ReaderSettings {
     topic: String,
-    /// "earliest", "latest", "offset" or "time", with an offset or milliseconds.
-    start: (String, u64),
+    start: Position,
     partitions: Option<Vec<u32>>,
     filter: String,
     stop_at_end: bool,
@@ -76,12 +93,10 @@ impl ReadPlan {
     async fn build(&self) -> Result<quorate_client::Reader, Failure> {
         let settings = &self.settings;
         let positions = locked(&self.progress).positions.clone();
-        let start = match (settings.start.0.as_str(), settings.start.1) {
-            ("offset", offset) => Start::Offset(offset),
-            ("time", ms) => Start::Time(ms),
+        let start = match settings.start.0 {
             // A reader from "latest" has a position for each partition of its time, so the others were added since.
-            ("latest", _) if settings.partitions.is_some() || !positions.contains_key(&0) => Start::Latest,
-            _ => Start::Earliest,
+            Start::Latest if settings.partitions.is_none() && positions.contains_key(&0) => Start::Earliest,
+            start => start,
         };
         let least = if settings.stop_at_end { ANSWER_TIMEOUT_MIN } else { Duration::ZERO };
         let patience = duration("reconnect_timeout", settings.reconnect_timeout)?.max(least);

@@ -71,9 +71,9 @@ impl Transaction {
 
 #[pyfunction]
 pub(crate) fn decide(client: &Client, handle: String, publish: bool) -> PyResult<Call> {
-    let half = client.link.client()?.half_message(handle);
-    Ok(client.link.call(async move {
+    client.link.with_client(async move |client| {
+        let half = client.half_message(handle);
         let decided = if publish { half.publish().await } else { half.discard().await };
         Ok(decided.map(drop)?)
-    }))
+    })
 }

@@ -2,21 +2,22 @@
 
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
+from datetime import UTC, datetime
 from typing import Any, Literal, TypedDict, Unpack
 
+lazy from google.protobuf.duration_pb2 import Duration
 lazy from google.protobuf.field_mask_pb2 import FieldMask
 lazy from google.protobuf.message import Message
 
 from . import _core
-from ._call import all_pages, call, request_id
-from ._errors import QuorateError, check_number, logger
-from ._message import Seconds, Start, duration, position
+from ._call import all_pages, call
+from ._errors import QuorateError, check_keys, chosen, logger
+from ._message import Seconds, Start, duration, start_of
 from ._retry import Exponential, Retry, in_seconds
 from ._sync import _blocking, _Wrapper
 lazy from . import v1
 
-_FULL_BACKLOG_SECONDS = 1
 # The wait for a node to learn of a resource that another client has just created.
 _LOST_RACE_SECONDS = 0.05
 
@@ -168,6 +169,20 @@ class SubscriptionSettings(TypedDict, total=False):
     max_deliveries_per_second: int | None
 
 
+# The settings that are dataclasses, each with the name of its message in `v1` and the arguments of an example.
+_GROUPS: dict[str, tuple[type, str, str]] = {
+    "retention": (Retention, "Retention", "age=timedelta(days=7)"),
+    "local_retention": (LocalRetention, "LocalRetention", "age=timedelta(days=1)"),
+    "compaction": (Compaction, "Compaction", ""),
+    "dead_letter": (DeadLetter, "DeadLetterPolicy", "'failed-jobs', max_attempts=5"),
+    "circuit_breaker": (CircuitBreaker, "CircuitBreaker", ""),
+    "push": (Push, "PushConfig", "'https://example.com/orders'"),
+}
+# The settings whose fields in `v1` have other names.
+_FIELD_NAMES = {"retry": "retry_policy", "dead_letter": "dead_letter_policy", "max_attempts": "max_delivery_attempts"}
+_PUSH_FORMATS = {name: f"PUSH_FORMAT_{name.upper()}" for name in ("wrapped", "raw", "raw_with_headers", "cloud_event")}
+
+
 class AsyncTopics:
     """Administers topics. This is `client.topics`."""
 
@@ -192,8 +207,7 @@ class AsyncTopics:
         wire.keyed, wire.partitioner = keyed, "" if partitioner == "xxh3" else partitioner
 
         async def create() -> v1.Topic:
-            request = v1.CreateTopicRequest(topic=wire, request_id=request_id())
-            return (await call(self._core, request, v1.CreateTopicResponse)).topic
+            return (await call(self._core, v1.CreateTopicRequest(topic=wire), v1.CreateTopicResponse)).topic
 
         async def get() -> v1.Topic:
             existing = await self.get(name)
@@ -238,7 +252,7 @@ class AsyncTopics:
     async def update(self, name: str, **settings: Unpack[TopicSettings]) -> v1.Topic:
         """Changes the given settings."""
         mask = FieldMask(paths=list(settings))
-        request = v1.UpdateTopicRequest(topic=_topic(name, settings), update_mask=mask, request_id=request_id())
+        request = v1.UpdateTopicRequest(topic=_topic(name, settings), update_mask=mask)
         topic = (await call(self._core, request, v1.UpdateTopicResponse)).topic
         await self._core.refresh_topic(name)
         return topic
@@ -256,8 +270,7 @@ class AsyncTopics:
 
     async def delete_and_list(self, name: str) -> v1.DeleteTopicResponse:
         """Like `delete`, and names the deleted `subscriptions` and `routes`, unless the call was retried."""
-        request = v1.DeleteTopicRequest(name=name, request_id=request_id())
-        deleted = await call(self._core, request, v1.DeleteTopicResponse)
+        deleted = await call(self._core, v1.DeleteTopicRequest(name=name), v1.DeleteTopicResponse)
         await self._core.refresh_topic(name)
         return deleted
 
@@ -289,8 +302,8 @@ class AsyncSubscriptions:
         wire.topic, wire.ordered, wire.paused = topic, ordered, paused
 
         async def create() -> v1.Subscription:
-            wire_start = None if start is None else position(start)
-            request = v1.CreateSubscriptionRequest(subscription=wire, start=wire_start, request_id=request_id())
+            wire_start = None if start is None else _position(start)
+            request = v1.CreateSubscriptionRequest(subscription=wire, start=wire_start)
             return (await call(self._core, request, v1.CreateSubscriptionResponse)).subscription
 
         if not if_missing:
@@ -314,19 +327,19 @@ class AsyncSubscriptions:
 
     async def update(self, name: str, **settings: Unpack[SubscriptionSettings]) -> v1.Subscription:
         """Changes the given settings."""
-        mask = FieldMask(paths=[f"{it}_policy" if it in ("retry", "dead_letter") else it for it in settings])
+        mask = FieldMask(paths=[_FIELD_NAMES.get(setting, setting) for setting in settings])
         wire = _subscription(name, settings)
-        request = v1.UpdateSubscriptionRequest(subscription=wire, update_mask=mask, request_id=request_id())
+        request = v1.UpdateSubscriptionRequest(subscription=wire, update_mask=mask)
         return (await call(self._core, request, v1.UpdateSubscriptionResponse)).subscription
 
     async def pause(self, name: str) -> v1.Subscription:
         """Stops deliveries until `resume`. Subscribers stay connected, and can settle their messages in flight."""
-        request = v1.PauseSubscriptionRequest(name=name, request_id=request_id())
+        request = v1.PauseSubscriptionRequest(name=name)
         return (await call(self._core, request, v1.PauseSubscriptionResponse)).subscription
 
     async def resume(self, name: str) -> v1.Subscription:
         """Ends a pause, and closes the circuit breakers."""
-        request = v1.ResumeSubscriptionRequest(name=name, request_id=request_id())
+        request = v1.ResumeSubscriptionRequest(name=name)
         return (await call(self._core, request, v1.ResumeSubscriptionResponse)).subscription
 
     async def redrive(self, name: str, *, filter: str = "", message_id: str = "") -> Redriven:
@@ -335,23 +348,14 @@ class AsyncSubscriptions:
         A CEL `filter`, or an id in the dead-letter topic, selects dead letters. The call waits while the subscription
         has too many messages awaiting delivery, so subscribers should be running. Repeating it is safe.
         """
-        request = v1.RedriveDeadLettersRequest(name=name, filter=filter, message_id=message_id)
-        total = Redriven(0, 0)
-        while True:
-            page = await call(self._core, request, v1.RedriveDeadLettersResponse)
-            total = Redriven(total.redriven + page.redriven, total.unavailable + page.unavailable)
-            request.page_token = page.next_page_token
-            if page.backlog_full:
-                await self._core.sleep(_FULL_BACKLOG_SECONDS)
-            elif not page.next_page_token:
-                return total
+        return Redriven(*await self._core.redrive(name, filter, message_id))
 
     async def seek(self, name: str, start: Start, *, force: bool = False) -> None:
         """Moves a subscription: messages from `start` on are delivered again, and earlier ones become settled.
 
         A seek to a time keeps the earlier messages that the subscription has yet to finish, unless `force` is set.
         """
-        request = v1.SeekSubscriptionRequest(name=name, position=position(start), force=force, request_id=request_id())
+        request = v1.SeekSubscriptionRequest(name=name, position=_position(start), force=force)
         await call(self._core, request, v1.SeekSubscriptionResponse)
 
     async def delete(self, name: str, *, force: bool = False) -> None:
@@ -359,8 +363,7 @@ class AsyncSubscriptions:
 
         Without `force`, it fails with `WOULD_DROP_MESSAGES` if it has a backlog in a queue with another subscription.
         """
-        request = v1.DeleteSubscriptionRequest(name=name, force=force, request_id=request_id())
-        await call(self._core, request, v1.DeleteSubscriptionResponse)
+        await call(self._core, v1.DeleteSubscriptionRequest(name=name, force=force), v1.DeleteSubscriptionResponse)
 
 
 class Topics(_Wrapper[AsyncTopics]):
@@ -410,70 +413,6 @@ async def _get_or_create[T](
         await core.sleep(_LOST_RACE_SECONDS)
 
 
-def _topic(name: str, settings: TopicSettings) -> v1.Topic:
-    if unknown := settings.keys() - TopicSettings.__optional_keys__:
-        raise TypeError(f"unknown topic setting {min(unknown)!r}")
-    return _wire(
-        v1.Topic,
-        name=name,
-        partitions=settings.get("partitions"),
-        replication_factor=settings.get("replication_factor"),
-        retention=_retention(settings.get("retention")),
-        max_message_bytes=settings.get("max_message_bytes", 0),
-        deduplication_window=duration(settings.get("deduplication_window"), "deduplication_window"),
-        labels=settings.get("labels"),
-        queue=settings.get("queue", False),
-        acknowledged_retention=duration(settings.get("acknowledged_retention"), "acknowledged_retention"),
-        unhandled=settings.get("unhandled") or "",
-        compaction=_compaction(settings.get("compaction")),
-        local_retention=_local_retention(settings.get("local_retention")),
-    )
-
-
-def _wire[M: Message](kind: type[M], /, **fields: Any) -> M:
-    """Builds a message from settings. Protobuf's own error for a value of the wrong type doesn't name the setting."""
-    message = kind()
-    for name, value in fields.items():
-        try:
-            message.MergeFrom(kind(**{name: value}))
-        except (TypeError, AttributeError) as error:
-            raise TypeError(f"{name} is {value!r:.80}, which has the wrong type: {error}") from None
-        except ValueError as error:
-            raise ValueError(f"{name} is {value!r:.80}, which isn't allowed: {error}") from None
-    return message
-
-
-def _check_class(name: str, value: object, kind: type, example: str) -> None:
-    if not isinstance(value, kind):
-        wanted = f"a quorate.{kind.__name__} or None, such as {kind.__name__}({example})"
-        raise TypeError(f"{name} is {value!r:.80}; it must be {wanted}")
-
-
-def _retention(limits: Retention | None) -> v1.Retention | None:
-    if not limits:
-        return None
-    _check_class("retention", limits, Retention, "age=timedelta(days=7)")
-    return _wire(v1.Retention, age=duration(limits.age, "retention.age"), bytes=limits.bytes, messages=limits.messages)
-
-
-def _compaction(compaction: Compaction | None) -> v1.Compaction | None:
-    if compaction is None:
-        return None
-    _check_class("compaction", compaction, Compaction, "")
-    return v1.Compaction(
-        tombstone_retention=duration(compaction.tombstone_retention, "compaction.tombstone_retention"),
-        min_lag=duration(compaction.min_lag, "compaction.min_lag"),
-        max_lag=duration(compaction.max_lag, "compaction.max_lag"),
-    )
-
-
-def _local_retention(limits: LocalRetention | None) -> v1.LocalRetention | None:
-    if limits is None:
-        return None
-    _check_class("local_retention", limits, LocalRetention, "age=timedelta(days=1)")
-    return _wire(v1.LocalRetention, age=duration(limits.age, "local_retention.age"), bytes=limits.bytes)
-
-
 def _kind_differences(settings: TopicSettings, existing: v1.Topic) -> list[str]:
     """Describes how an existing topic differs from the kind that the settings ask for."""
     differences = []
@@ -488,69 +427,73 @@ def _kind_differences(settings: TopicSettings, existing: v1.Topic) -> list[str]:
     return differences
 
 
+def _position(start: Start) -> v1.Position:
+    kind, number = start_of(start)
+    wire = v1.Position()
+    if isinstance(start, datetime):
+        wire.time.FromDatetime(start.astimezone(UTC))
+    elif kind == "offset":
+        wire.offset = number
+    else:
+        getattr(wire, kind).SetInParent()
+    return wire
+
+
+def _topic(name: str, settings: TopicSettings) -> v1.Topic:
+    check_keys("topic setting", settings, TopicSettings)
+    return _wire(v1.Topic, {"name": name, **settings})
+
+
 def _subscription(name: str, settings: SubscriptionSettings) -> v1.Subscription:
-    if unknown := settings.keys() - SubscriptionSettings.__optional_keys__:
-        raise TypeError(f"unknown subscription setting {min(unknown)!r}")
-    return _wire(
-        v1.Subscription,
-        name=name,
-        ack_deadline=duration(settings.get("ack_deadline"), "ack_deadline"),
-        retry_policy=_retry_policy(settings.get("retry")),
-        dead_letter_policy=_dead_letter(settings.get("dead_letter")),
-        filter=settings.get("filter", ""),
-        labels=settings.get("labels"),
-        route=settings.get("route"),
-        circuit_breaker=_circuit_breaker(settings.get("circuit_breaker")),
-        push=_push(settings.get("push")),
-        max_deliveries_per_second=settings.get("max_deliveries_per_second") or 0,
-    )
+    check_keys("subscription setting", settings, SubscriptionSettings)
+    return _wire(v1.Subscription, {"name": name, **settings})
 
 
-def _dead_letter(policy: DeadLetter | None) -> v1.DeadLetterPolicy | None:
-    if not policy:
-        return None
-    _check_class("dead_letter", policy, DeadLetter, "'failed-jobs', max_attempts=5")
-    check_number("dead_letter.max_attempts", policy.max_attempts)
-    return _wire(v1.DeadLetterPolicy, topic=policy.topic, max_delivery_attempts=policy.max_attempts)
+def _wire[M: Message](kind: type[M], settings: Mapping[str, Any], prefix: str = "") -> M:
+    """Builds a message from settings. Protobuf's own error for a value of the wrong type doesn't name the setting."""
+    message = kind()
+    for name, value in settings.items():
+        if value is None:
+            continue
+        target = kind.DESCRIPTOR.fields_by_name[_FIELD_NAMES.get(name, name)]
+        is_time = target.message_type is Duration.DESCRIPTOR
+        converted = duration(value, prefix + name) if is_time else _field_value(name, value)
+        try:
+            message.MergeFrom(kind(**{target.name: converted}))
+        except (TypeError, AttributeError) as error:
+            raise TypeError(f"{prefix}{name} is {value!r:.80}, which has the wrong type: {error}") from None
+        except ValueError as error:
+            raise ValueError(f"{prefix}{name} is {value!r:.80}, which isn't allowed: {error}") from None
+    return message
 
 
-def _circuit_breaker(breaker: CircuitBreaker | None) -> v1.CircuitBreaker | None:
-    if not breaker:
-        return None
-    _check_class("circuit_breaker", breaker, CircuitBreaker, "")
-    return _wire(
-        v1.CircuitBreaker,
-        failure_percent=breaker.failure_percent,
-        window=breaker.window,
-        min_failures=breaker.min_failures,
-        probe_interval=duration(breaker.probe_interval, "circuit_breaker.probe_interval"),
-    )
+def _field_value(name: str, value: Any) -> object:
+    if name == "retry":
+        return _retry_policy(value)
+    if name not in _GROUPS:
+        return value
+
+    kind, message_name, example = _GROUPS[name]
+    if not isinstance(value, kind):
+        wanted = f"a quorate.{kind.__name__} or None, such as {kind.__name__}({example})"
+        raise TypeError(f"{name} is {value!r:.80}; it must be {wanted}")
+    if isinstance(value, Push):
+        return _push(value)
+    return _wire(getattr(v1, message_name), {it.name: getattr(value, it.name) for it in fields(kind)}, f"{name}.")
 
 
-def _push(push: Push | None) -> v1.PushConfig | None:
-    if not push:
-        return None
-    _check_class("push", push, Push, "'https://example.com/orders'")
-    config = _wire(v1.PushConfig, url=push.url, max_concurrency=push.max_concurrency)
+def _push(push: Push) -> v1.PushConfig:
+    config = _wire(v1.PushConfig, {"url": push.url, "max_concurrency": push.max_concurrency}, "push.")
     # The errors of `_wire` show the value, which must not happen to a secret.
-    config.MergeFrom(v1.PushConfig(secret=push.secret))
-
-    # `str()` of an enum's member would give the member's name, even if the member is a string itself.
-    format_name = f"PUSH_FORMAT_{push.format.upper()}" if hasattr(push.format, "upper") else ""
-    if format_name not in v1.PushFormat.keys():  # noqa: SIM118 - Protobuf's enums don't support `in`
-        formats = "'wrapped', 'raw', 'raw_with_headers' or 'cloud_event'"
-        raise ValueError(f"push.format is {push.format!r:.80}; it must be {formats}")
-    config.format = v1.PushFormat.Value(format_name)
+    config.MergeFrom(v1.PushConfig(secret=push.secret, format=chosen("push.format", push.format, _PUSH_FORMATS)))
     return config
 
 
-def _retry_policy(retry: Retry | None) -> v1.RetryPolicy | None:
+def _retry_policy(retry: Retry) -> v1.RetryPolicy:
     policy = v1.RetryPolicy
-    if retry is None:
-        return None
     retry = in_seconds(retry)
     if isinstance(retry, Exponential):
         return policy(exponential=policy.Exponential(minimum=duration(retry.minimum), maximum=duration(retry.maximum)))
     if isinstance(retry, list):
-        return policy(explicit=_wire(policy.Explicit, pauses=[duration(pause) for pause in retry]))
+        return policy(explicit=policy.Explicit(pauses=[duration(pause) for pause in retry]))
     return policy(fixed=policy.Fixed(pause=duration(retry))) if retry else policy(immediate=policy.Immediate())

@@ -9,7 +9,7 @@ from typing import Any, Self, Unpack, cast
 
 from . import _core
 from ._bus_handler import BusHandler, HandlerOptions, Kind
-from ._errors import check_range
+from ._errors import check_keys, check_range
 from ._handler import Handler
 from ._message import Message, Seconds, seconds
 from ._message_status import Cancellation, MessageStatus
@@ -198,8 +198,7 @@ class AsyncBus:
         start. The schedule stays until it is deleted there. The handler gets the time of each occurrence in
         `BusCall.planned_time`.
         """
-        if unknown := timing.keys() - ScheduleTiming.__optional_keys__:
-            raise TypeError(f"unknown schedule setting {min(unknown)!r}")
+        check_keys("schedule setting", timing, ScheduleTiming)
         settings = ScheduleSettings(priority=priority, ordering_key=key)
         settings.update(cast(ScheduleSettings, timing))
         wire = definition("", "", to_json(data), settings)

@@ -10,7 +10,7 @@ lazy import annotationlib
 lazy import inspect
 
 from . import _core
-from ._errors import check_range
+from ._errors import check_keys, check_range
 from ._handler import Handler, check_limits
 from ._payload import from_json, to_json
 from ._retry import Retry, in_seconds
@@ -76,8 +76,7 @@ class BusHandler:
     def __init__(
         self, bus: AsyncBus, kind: Kind, name: str, function: Callable[..., object], options: HandlerOptions
     ) -> None:
-        if unknown := options.keys() - HandlerOptions.__optional_keys__:
-            raise TypeError(f"unknown handler option {min(unknown)!r}")
+        check_keys("handler option", options, HandlerOptions)
         calls = bus._concurrency if (own := options.get("concurrency")) is None else own
         spare_slots = options.get("spare_slots", 0)
         check_limits(calls, options.get("timeout"), spare_slots, options.get("isolation_timeout"))
@@ -90,8 +89,16 @@ class BusHandler:
         self._owner = bus
         self._kind, self._name, self._function, self._threads = kind, name, function, calls + spare_slots
         self._is_step = kind in ("action", "compensation")
-        self._takes_call = _takes_saga_call(function) if self._is_step else _requires_call(function, kind != "request")
-        self._type = payload_type(function)
+        try:
+            # Annotations may name types that are imported only for type checkers.
+            signature = inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
+        except ValueError:  # Some built-in functions have no signature.
+            self._takes_call, self._type = False, None
+            return
+        self._takes_call = kind != "request" and _takes_call(signature, self._is_step)
+        # This raises `TypeError` if the handler can't be called.
+        signature.bind(*[None] * (2 if self._takes_call else 1))
+        self._type = _payload_type(function, signature)
 
     def start(self) -> Handler:
         span_name = f"{self._owner._name}.{_TOPICS.get(self._kind, self._name)}"
@@ -123,47 +130,16 @@ def _saga_call(saga_id: str, key: str, attempt: int, results: Mapping[str, str],
     return SagaCall(saga_id, key, attempt, results, time.monotonic() + (until - time.time()))
 
 
-def signature_of(handler: Callable[..., object]) -> inspect.Signature:
-    """Also accepts a handler whose annotations name types that are imported only for type checkers."""
-    return inspect.signature(handler, annotation_format=annotationlib.Format.FORWARDREF)
-
-
-def _requires_call(function: Callable[..., object], is_allowed: bool) -> bool:
-    """Returns true if the handler has a second required parameter. Raises `TypeError` if it can't be called."""
-    try:
-        signature_of(function).bind(None)
-    except ValueError:  # Some built-in functions have no signature.
-        pass
-    except TypeError:
-        if not is_allowed:
-            raise
-        signature_of(function).bind(None, None)
-        return True
-    return False
-
-
-def _takes_saga_call(function: Callable[..., object]) -> bool:
-    """Returns true if the handler has a second required parameter, or one that is named `call`."""
-    try:
-        signature = signature_of(function)
-    except ValueError:  # Some built-in functions have no signature.
+def _takes_call(signature: inspect.Signature, is_step: bool) -> bool:
+    """Returns true if a handler has a second required parameter. That of a step may also be an optional `call`."""
+    positional = [it for it in signature.parameters.values() if it.kind <= it.POSITIONAL_OR_KEYWORD]
+    if len(positional) < 2:
         return False
-    second = list(signature.parameters.values())[1:2]
-    takes_call = any(
-        it.kind in (it.POSITIONAL_ONLY, it.POSITIONAL_OR_KEYWORD) and (it.default is it.empty or it.name == "call")
-        for it in second
-    )
-    signature.bind(*[None] * (2 if takes_call else 1))
-    return takes_call
+    return positional[1].default is inspect.Parameter.empty or (is_step and positional[1].name == "call")
 
 
-def payload_type(handler: Callable[..., object]) -> Any:
+def _payload_type(handler: Callable[..., object], signature: inspect.Signature) -> Any:
     """Returns the annotation of the handler's first parameter, or `None`."""
-    try:
-        signature = signature_of(handler)
-    except ValueError:  # Some built-in functions have no signature.
-        return None
-    signature.bind_partial(None)
     annotation = next(iter(signature.parameters.values())).annotation
     if annotation is inspect.Parameter.empty:
         return None

@@ -2,6 +2,7 @@
 
 import os
 from typing import Any
+lazy import copy
 
 lazy from google.protobuf.message import Message
 
@@ -11,7 +12,13 @@ from . import _core
 async def call[M: Message](
     core: _core.Client, request: Message, response_type: type[M], *, idempotent: bool = True
 ) -> M:
-    """Makes a unary call. An attempt that may have been executed is repeated only if the call is `idempotent`."""
+    """Makes a unary call. An attempt that may have been executed is repeated only if the call is `idempotent`.
+
+    An empty `request_id` is set, by which the broker recognises such a repeat.
+    """
+    if getattr(request, "request_id", None) == "":
+        request = copy.copy(request)
+        setattr(request, "request_id", os.urandom(16).hex())  # noqa: B010 - only some requests have it
     return response_type.FromString(await core.call(_path(request), request.SerializeToString(), idempotent))
 
 
@@ -22,10 +29,6 @@ async def all_pages[M: Message](core: _core.Client, request: Any, response_type:
         pages.append(await call(core, request, response_type))
         request.page_token = pages[-1].next_page_token
     return pages
-
-
-def request_id() -> str:
-    return os.urandom(16).hex()
 
 
 def _path(request: Message) -> str:

@@ -5,12 +5,11 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Self, Unpack
-lazy import copy
 
 lazy from google.protobuf.message import Message as ProtobufMessage
 
 from . import _core, _process
-from ._call import call, request_id
+from ._call import call
 from ._credentials import FilePath, Tls, check_files
 from ._envelope import Opener, Sealer, as_opener, as_sealer
 from ._errors import check_range
@@ -311,9 +310,6 @@ class AsyncClient:
         An attempt that may have been executed is repeated only if the RPC only reads, if the request has a
         `request_id`, or if you declare it `idempotent`. An empty `request_id` is set.
         """
-        if getattr(request, "request_id", None) == "":
-            request = copy.copy(request)
-            setattr(request, "request_id", request_id())  # noqa: B010 - only some requests have it
         idempotent = idempotent or hasattr(request, "request_id") or request.DESCRIPTOR.name.startswith(_READING_RPCS)
         return await call(self._core, request, response_type, idempotent=idempotent)
 

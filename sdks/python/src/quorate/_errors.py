@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Any
 lazy import logging
 
 
@@ -76,3 +77,17 @@ def check_range(name: str, value: float, minimum: float, maximum: float) -> None
     check_number(name, value)
     if not minimum <= value <= maximum:
         raise ValueError(f"{name} is {value}; it must be {minimum} to {maximum}")
+
+
+def check_keys(noun: str, given: Mapping[str, object], declaration: Any) -> None:
+    """Refuses the keyword arguments that a `TypedDict` doesn't declare."""
+    if unknown := given.keys() - declaration.__optional_keys__:
+        raise TypeError(f"unknown {noun} {min(unknown)!r}")
+
+
+def chosen(name: str, value: object, choices: Mapping[Any, str | None]) -> Any:
+    """Looks up a setting that has only a few values, such as the name of a Protobuf enum's member."""
+    if value not in choices:
+        *others, last = map(repr, choices)
+        raise ValueError(f"{name} is {value!r:.80}; it must be {', '.join(others)} or {last}")
+    return choices[value]

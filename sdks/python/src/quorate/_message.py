@@ -13,7 +13,6 @@ from ._envelope import Envelope
 from ._errors import QuorateError, is_number
 from ._payload import from_json, to_bytes
 from ._tracing import with_trace
-lazy from . import v1
 
 Seconds = float | timedelta
 Start = Literal["earliest", "latest"] | int | datetime
@@ -194,25 +193,20 @@ def seconds(value: Seconds, name: str = "a time") -> float:
     return value
 
 
-def duration(value: Seconds | None, name: str = "a time") -> Duration | None:
-    if value is None:
-        return None
+def duration(value: Seconds, name: str = "a time") -> Duration:
     wire = Duration()
     wire.FromMilliseconds(round(seconds(value, name) * 1000))
     return wire
 
 
-def position(start: Start) -> v1.Position:
-    if start == "earliest":
-        return v1.Position(earliest=v1.Position.Earliest())
-    if start == "latest":
-        return v1.Position(latest=v1.Position.Latest())
+def start_of(start: Start) -> tuple[str, int]:
+    """Returns the kind of a position, with its offset or its time in milliseconds."""
     if isinstance(start, datetime):
-        wire = v1.Position()
-        wire.time.FromDatetime(start.astimezone(UTC))
-        return wire
+        return "time", max((start.astimezone(UTC) - _EPOCH) // timedelta(milliseconds=1), 0)
     if isinstance(start, int) and start >= 0:
-        return v1.Position(offset=start)
+        return "offset", start
+    if isinstance(start, str) and start in ("earliest", "latest"):
+        return start, 0
     raise ValueError(f"the position is {start!r}; it must be 'earliest', 'latest', an offset or a datetime")
 
 

@@ -9,8 +9,7 @@ from typing import Literal, get_args
 
 from . import _core
 from ._errors import check_range
-from ._message import ReceivedMessage, Start
-from ._reader import _start_of
+from ._message import ReceivedMessage, Start, start_of
 from ._sync import _blocking, _Wrapper
 
 MessageState = Literal["scheduled", "waiting", "running", "retrying", "done", "dead", "cancelled", "expired", "unknown"]
@@ -104,7 +103,7 @@ class AsyncMessages:
         for state in states:
             if state not in get_args(MessageState):
                 raise ValueError(f"a state is {state!r}; it must be one of {', '.join(get_args(MessageState))}")
-        query = (states, _start_of(start), filter, min(limit, sys.maxsize), bool(newest_first))
+        query = (states, start_of(start), filter, min(limit, sys.maxsize), bool(newest_first))
         found = await self._messages.list_by_state(subscription, *query)
         return [(ReceivedMessage(message), MessageStatus(*status)) for message, status in found]
 

@@ -1,13 +1,12 @@
 """The reader: a topic's log, without state on the broker."""
 
 from collections.abc import Iterable, Mapping
-from datetime import datetime
 from typing import Self
 lazy import asyncio
 
 from . import _core
 from ._errors import check_number
-from ._message import ReceivedMessage, Start
+from ._message import ReceivedMessage, Start, start_of
 from ._sync import _blocking, _Context
 
 
@@ -33,7 +32,7 @@ class AsyncReader:
         check_number("reconnect_timeout", reconnect_timeout)
         settings = {
             "topic": topic,
-            "start": _start_of(start),
+            "start": start_of(start),
             "partitions": None if partitions is None else list(partitions),
             "filter": filter,
             "stop_at_end": bool(stop_at_end),
@@ -95,13 +94,3 @@ class Reader(_Context[AsyncReader]):
             if not core.fill().wait():
                 raise StopIteration
         return ReceivedMessage(message)
-
-
-def _start_of(start: Start) -> tuple[str, int]:
-    if isinstance(start, datetime):
-        return "time", max(int(start.timestamp() * 1000), 0)
-    if isinstance(start, int) and start >= 0:
-        return "offset", start
-    if isinstance(start, str) and start in ("earliest", "latest"):
-        return start, 0
-    raise ValueError(f"the position is {start!r}; it must be 'earliest', 'latest', an offset or a datetime")

@@ -2,19 +2,19 @@
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, Literal, TypedDict, Unpack
+from typing import Literal, TypedDict, Unpack
 lazy from zoneinfo import ZoneInfo
 
 from . import _core
-from ._call import all_pages, call, request_id
-from ._errors import QuorateError, check_range
+from ._call import all_pages, call
+from ._errors import check_keys, check_range, chosen
 from ._message import Message, Seconds, duration, seconds
 from ._sync import _blocking, _Wrapper
 lazy from . import v1
 
 _INTERVAL_SECONDS_MAX = 366 * 24 * 3600
 _MISSED_LIMIT_MAX = 100
-_POLICIES: dict[str, Any] = {"latest": "MISSED_POLICY_LATEST", "skip": "MISSED_POLICY_SKIP", "all": "MISSED_POLICY_ALL"}
+_POLICIES = {"latest": "MISSED_POLICY_LATEST", "skip": "MISSED_POLICY_SKIP", "all": "MISSED_POLICY_ALL"}
 
 
 class ScheduleTiming(TypedDict, total=False):
@@ -102,27 +102,19 @@ class AsyncSchedules:
 
         Those that were already due are dropped, and counted in `status.dropped_total`.
         """
-        request = v1.PauseScheduleRequest(name=name)
-        return (await call(self._core, request, v1.PauseScheduleResponse)).schedule
+        return (await call(self._core, v1.PauseScheduleRequest(name=name), v1.PauseScheduleResponse)).schedule
 
     async def resume(self, name: str) -> v1.Schedule:
         """Ends a pause."""
-        request = v1.ResumeScheduleRequest(name=name)
-        return (await call(self._core, request, v1.ResumeScheduleResponse)).schedule
+        return (await call(self._core, v1.ResumeScheduleRequest(name=name), v1.ResumeScheduleResponse)).schedule
 
     async def run(self, name: str) -> str:
         """Publishes the message once more, now, with the caller's permissions. Returns its message id."""
-        request = v1.RunScheduleRequest(name=name, request_id=request_id())
-        return (await call(self._core, request, v1.RunScheduleResponse)).message_id
+        return (await call(self._core, v1.RunScheduleRequest(name=name), v1.RunScheduleResponse)).message_id
 
     async def delete(self, name: str) -> None:
         """Deletes a schedule. Its published messages stay."""
-        try:
-            await call(self._core, v1.DeleteScheduleRequest(name=name), v1.DeleteScheduleResponse)
-        except QuorateError as error:
-            # An attempt whose answer was lost may have deleted it.
-            if error.reason != "RESOURCE_NOT_FOUND" or not error.maybe_executed:
-                raise
+        await self._core.delete_schedule(name)
 
     async def _put(self, request: v1.PutScheduleRequest) -> v1.Schedule:
         return (await call(self._core, request, v1.PutScheduleResponse)).schedule
@@ -142,10 +134,7 @@ class Schedules(_Wrapper[AsyncSchedules]):
 
 
 def definition(name: str, topic: str, data: object, settings: ScheduleSettings) -> v1.Schedule:
-    if unknown := settings.keys() - ScheduleSettings.__optional_keys__:
-        raise TypeError(f"unknown schedule setting {min(unknown)!r}")
-    if (missed := settings.get("missed", "latest")) not in _POLICIES:
-        raise ValueError(f"missed is {missed!r}; it must be 'latest', 'skip' or 'all'")
+    check_keys("schedule setting", settings, ScheduleSettings)
     if (missed_limit := settings.get("missed_limit")) is not None:
         check_range("missed_limit", missed_limit, 1, _MISSED_LIMIT_MAX)
     if (interval := settings.get("interval")) is not None:
@@ -163,9 +152,9 @@ def definition(name: str, topic: str, data: object, settings: ScheduleSettings) 
         topic=topic,
         cron=settings.get("cron", ""),
         time_zone=_zone_name(settings.get("time_zone")),
-        interval=duration(interval),
+        interval=None if interval is None else duration(interval),
         message=wire,
-        missed=_POLICIES[missed],
+        missed=chosen("missed", settings.get("missed", "latest"), _POLICIES),
         missed_limit=missed_limit or 0,
         paused=settings.get("paused", False),
     )

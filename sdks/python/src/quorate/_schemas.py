@@ -10,6 +10,7 @@ lazy from google.protobuf.message import Message
 
 from . import _core
 from ._call import all_pages, call
+from ._errors import chosen
 from ._sync import _blocking, _Wrapper
 lazy from . import v1
 
@@ -23,22 +24,14 @@ type _MessageType = type[Message]
 # An Avro union is a list.
 _Definition = str | dict[str, Any] | list[Any]
 
-_TYPES: dict[Any, Any] = {
-    "avro": "SCHEMA_TYPE_AVRO",
-    "protobuf": "SCHEMA_TYPE_PROTOCOL_BUFFER",
-    "json": "SCHEMA_TYPE_JSON_SCHEMA",
-}
-_COMPATIBILITIES: dict[Any, Any] = {
-    None: "SCHEMA_COMPATIBILITY_UNSPECIFIED",
+_TYPES = {"avro": "SCHEMA_TYPE_AVRO", "protobuf": "SCHEMA_TYPE_PROTOCOL_BUFFER", "json": "SCHEMA_TYPE_JSON_SCHEMA"}
+_COMPATIBILITIES = {
     "full": "SCHEMA_COMPATIBILITY_FULL",
     "backward": "SCHEMA_COMPATIBILITY_BACKWARD",
     "forward": "SCHEMA_COMPATIBILITY_FORWARD",
+    None: None,
 }
-_ENCODINGS: dict[Any, Any] = {
-    None: "SCHEMA_ENCODING_UNSPECIFIED",
-    "json": "SCHEMA_ENCODING_JSON",
-    "binary": "SCHEMA_ENCODING_BINARY",
-}
+_ENCODINGS = {"json": "SCHEMA_ENCODING_JSON", "binary": "SCHEMA_ENCODING_BINARY", None: None}
 
 
 class AsyncSchemas:
@@ -127,11 +120,10 @@ class AsyncSchemas:
                 and otherwise binary.
             registry_header: Each message begins with the header of Kafka's schema registries.
         """
-        if encoding not in _ENCODINGS:
-            raise ValueError(f"encoding is {encoding!r}; it must be 'json', 'binary' or None")
+        wire_encoding = chosen("encoding", encoding, _ENCODINGS)
         wire = None
         if schema is not None:
-            wire = v1.TopicSchema(name=schema, encoding=_ENCODINGS[encoding], registry_header=registry_header)
+            wire = v1.TopicSchema(name=schema, encoding=wire_encoding, registry_header=registry_header)
         reply = await call(self._core, v1.SetTopicSchemaRequest(topic=topic, schema=wire), v1.SetTopicSchemaResponse)
         return reply.schema if reply.HasField("schema") else None
 
@@ -156,10 +148,6 @@ def _put_request(
     message_name: str,
     message_type: _MessageType | None,
 ) -> v1.PutSchemaRequest:
-    if type not in _TYPES:
-        raise ValueError(f"type is {type!r}; it must be 'avro', 'protobuf' or 'json'")
-    if compatibility not in _COMPATIBILITIES:
-        raise ValueError(f"compatibility is {compatibility!r}; it must be 'full', 'backward', 'forward' or None")
     if message_type is not None:
         if definition or descriptor_set or message_name:
             raise ValueError("with message_type, definition, descriptor_set and message_name must be empty")
@@ -169,10 +157,10 @@ def _put_request(
         descriptor_set, message_name = _descriptor_set(file), descriptor.full_name
     return v1.PutSchemaRequest(
         name=name,
-        type=_TYPES[type],
+        type=chosen("type", type, _TYPES),
         definition=_text_of(definition, type),
         force=force,
-        compatibility=_COMPATIBILITIES[compatibility],
+        compatibility=chosen("compatibility", compatibility, _COMPATIBILITIES),
         descriptor_set=descriptor_set,
         message_name=message_name,
     )
