@@ -149,26 +149,45 @@ async fn every_rpc_requires_a_key_and_permission() {
     cluster.stop().await;
 }
 
-/// A JWT is accepted until it expires, with the permissions of the caller's groups.
-#[tokio::test(flavor = "multi_thread")]
-async fn jwts_get_the_permissions_of_their_groups() {
-    let directory = tempfile::tempdir().unwrap();
-    let keys_file = directory.path().join("keys.pem");
-    let signer = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-    std::fs::write(&keys_file, signer.public_key_pem()).unwrap();
-    let keys_file = format!("jwt.keys_file={}", keys_file.display());
-    let cluster = Cluster::start_one_with(&[&keys_file, "jwt.issuer=https://id.corp", "jwt.audience=quorate"]).await;
-    let address = cluster.place(1).client;
+/// An identity provider, whose tokens name the subject `alice` and the group `clerks`.
+pub(crate) struct Provider {
+    signer: rcgen::KeyPair,
+    keys_file: tempfile::NamedTempFile,
+}
 
-    let token = |audience: &str, seconds: i64| {
+impl Provider {
+    pub(crate) fn new() -> Self {
+        let signer = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let keys_file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&keys_file, signer.public_key_pem()).unwrap();
+        Self { signer, keys_file }
+    }
+
+    /// The settings of a node that trusts this provider.
+    pub(crate) fn settings(&self) -> [String; 3] {
+        let keys_file = format!("jwt.keys_file={}", self.keys_file.path().display());
+        [&keys_file, "jwt.issuer=https://id.corp", "jwt.audience=quorate"].map(str::to_owned)
+    }
+
+    /// A token that expires this many seconds from now.
+    pub(crate) fn token(&self, audience: &str, seconds: i64) -> String {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         let claims = serde_json::json!({
             "sub": "alice", "iss": "https://id.corp", "aud": audience, "groups": ["clerks"],
             "exp": now.checked_add_signed(seconds).unwrap(),
         });
-        let key = jsonwebtoken::EncodingKey::from_ec_der(signer.serialized_der());
+        let key = jsonwebtoken::EncodingKey::from_ec_der(self.signer.serialized_der());
         jsonwebtoken::encode(&jsonwebtoken::Header::new(jsonwebtoken::Algorithm::ES256), &claims, &key).unwrap()
-    };
+    }
+}
+
+/// A JWT is accepted until it expires, with the permissions of the caller's groups.
+#[tokio::test(flavor = "multi_thread")]
+async fn jwts_get_the_permissions_of_their_groups() {
+    let provider = Provider::new();
+    let cluster = Cluster::start_one_with(&provider.settings().each_ref().map(String::as_str)).await;
+    let address = cluster.place(1).client;
+    let token = |audience, seconds| provider.token(audience, seconds);
 
     create(&address, "orders", 1).await;
     let admin = close(&address).await;

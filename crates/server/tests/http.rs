@@ -23,11 +23,11 @@ use tonic::{Request, Status};
 
 use crate::nodes::{self, Cluster, create, publish, refusal};
 
-struct Answer {
-    status: u16,
+pub(crate) struct Answer {
+    pub(crate) status: u16,
     head: String,
     /// The raw body, including chunk sizes if it is chunked.
-    body: String,
+    pub(crate) body: String,
 }
 
 impl Answer {
@@ -47,7 +47,7 @@ impl Answer {
 }
 
 /// Sends a request, and reads the response until the connection closes or two seconds pass.
-async fn send(address: &str, line: &str, headers: &[&str], body: &[u8]) -> Answer {
+pub(crate) async fn send(address: &str, line: &str, headers: &[&str], body: &[u8]) -> Answer {
     let mut connection = TcpStream::connect(address).await.unwrap();
     let head = format!("{line} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\ncontent-length: {}\r\n", body.len());
     let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();

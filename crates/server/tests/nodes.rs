@@ -50,6 +50,7 @@ pub struct TestEnv {
     stepped: Arc<Mutex<Duration>>,
     /// The feature level of an older release that the node reports.
     level: Option<u32>,
+    key_file: Option<PathBuf>,
 }
 
 /// The ports that this program may use. They lie below the range that Linux uses for outgoing connections, which could
@@ -105,7 +106,7 @@ impl Env for TestEnv {
     }
 
     fn open_storage(&self, data_dir: &Path) -> BoxFuture<'static, Result<Storage, OpenError>> {
-        SystemEnv::default().open_storage(data_dir)
+        SystemEnv { key_file: self.key_file.clone(), ..SystemEnv::default() }.open_storage(data_dir)
     }
 
     fn disk_space(&self, data_dir: &Path) -> Option<DiskSpace> {
@@ -252,8 +253,9 @@ impl Cluster {
     }
 
     async fn start_node_in(&mut self, id: u64, env: TestEnv, settings: &[&str]) {
-        let runtimes = Runtimes::current();
-        let node = Node::start(Arc::new(env), self.config(id, settings), runtimes).await.unwrap();
+        let config = self.config(id, settings);
+        let env = TestEnv { key_file: config.storage.key_file.clone(), ..env };
+        let node = Node::start(Arc::new(env), config, Runtimes::current()).await.unwrap();
         self.nodes.insert(id, node);
     }
 

@@ -31,7 +31,7 @@ use tonic::{Code, Status, Streaming};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::access::{access, close, grant, key, with_key};
+use crate::access::{Provider, access, close, grant, key, with_key};
 use crate::kafka::{authenticate, metadata_request};
 use crate::nodes::remote::Remote;
 use crate::nodes::{self, Cluster, TEST_TIMEOUT, clusters, create, eventually, refusal};
@@ -53,6 +53,7 @@ struct Secured {
     kafka: String,
     metrics: String,
     admin: String,
+    provider: Provider,
 }
 
 impl Secured {
@@ -68,10 +69,13 @@ impl Secured {
         nodes::subscriptions(&client).await.create_subscription(request).await.unwrap();
         let admin = close(&client).await;
         cluster.stop_node(1).await;
-        cluster.start_node_of_level_with(1, FEATURE_LEVEL, &SETTINGS).await;
+        let provider = Provider::new();
+        let jwt = provider.settings();
+        let settings = Vec::from_iter(jwt.iter().map(String::as_str).chain(SETTINGS));
+        cluster.start_node_of_level_with(1, FEATURE_LEVEL, &settings).await;
         nodes::ready(&client).await;
         let addresses = cluster.nodes[&1].addresses().clone();
-        Self { cluster, client, kafka: addresses.kafka.unwrap(), metrics: addresses.metrics.unwrap(), admin }
+        Self { cluster, client, kafka: addresses.kafka.unwrap(), metrics: addresses.metrics.unwrap(), admin, provider }
     }
 
     /// Connects from another machine with TLS, once the node has its certificate.
@@ -193,9 +197,14 @@ async fn metrics_need_tls_and_a_key_beyond_loopback_and_probes_need_neither() {
     grant(client, admin, "key:prometheus", "viewer", "*").await.unwrap();
     let team = key(client, admin, "team").await;
     grant(client, admin, "key:team", "viewer", "shop.*").await.unwrap();
+    let [token, expired] = [600, -90].map(|seconds| secured.provider.token("quorate", seconds));
+    assert_response(&get(secured.connect_with_tls(metrics).await, "/metrics", &token).await, 403, "jwt:alice lacks");
+    grant(client, admin, "group:clerks", "viewer", "*").await.unwrap();
 
     for (key, status, text) in [
         (prometheus.as_str(), 200, "quorate_build_info"),
+        (&token, 200, "quorate_build_info"),
+        (&expired, 401, "has expired"),
         (&team, 403, "lacks cluster.get"),
         ("qk_unknown", 401, "UNAUTHENTICATED"),
         ("", 401, "www-authenticate: Bearer"),

@@ -5,10 +5,13 @@
 
 use std::time::Duration;
 
+use quorate_encryption::MasterKey;
 use quorate_model::FEATURE_LEVEL;
 use quorate_model::level::OLDEST_LEVEL;
 use quorate_proto::v1;
+use quorate_proto::v1::archive_service_client::ArchiveServiceClient;
 
+use crate::http::send;
 use crate::nodes::{self, Cluster, clusters, refusal};
 
 const OLDER: u32 = OLDEST_LEVEL;
@@ -150,5 +153,37 @@ async fn a_cluster_below_the_oldest_level_serves_no_client_until_it_is_raised() 
     nodes::ready(&address).await;
     assert_eq!(level(&address).await, (FEATURE_LEVEL, false));
     nodes::topics(&address).await.list_topics(v1::ListTopicsRequest::default()).await.unwrap();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_encrypted_node_accepts_unencrypted_blobs_and_backups_until_a_held_upgrade_is_finished() {
+    let store = tempfile::tempdir().unwrap();
+    let key_file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&key_file, MasterKey::generate().to_line()).unwrap();
+    let blobs = format!("blobs.store={}", store.path().display());
+    let key = format!("storage.key_file={}", key_file.path().display());
+    let mut cluster = Cluster::prepare(1);
+    let address = cluster.place(1).client;
+    cluster.start_node_of_level_with(1, OLDER, &[&blobs, &key]).await;
+    nodes::ready(&address).await;
+    nodes::create(&address, "scans", 1).await;
+    cluster.stop_node(1).await;
+    cluster.start_node_of_level_with(1, FEATURE_LEVEL, &[&blobs, &key, HOLD[0]]).await;
+    nodes::ready(&address).await;
+    nodes::publish_with_retries(&address, "scans", 0, "first").await;
+
+    let upload = async |content: &str| send(&address, "PUT /v1/topics/scans/blobs", &[], content.as_bytes()).await;
+    let backup_needs_key = async || {
+        let mut archive = ArchiveServiceClient::new(nodes::channel(&address).await);
+        archive.export_metadata(v1::ExportMetadataRequest::default()).await.unwrap().into_inner().requires_encryption
+    };
+    assert_eq!(level(&address).await, (OLDER, true));
+    assert_eq!(upload("held").await.status, 200);
+    assert!(!backup_needs_key().await);
+
+    assert_eq!(finish(&address).await, Ok(FEATURE_LEVEL));
+    assert!(backup_needs_key().await);
+    assert!(upload("finished").await.body.contains("blobs.key_file"));
     cluster.stop().await;
 }

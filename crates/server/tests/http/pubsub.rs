@@ -219,3 +219,48 @@ async fn the_holder_of_dead_letters_is_not_listed_and_keeps_no_deleted_topic() {
     .await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_viewer_sees_resources_without_push_secrets_but_reads_and_changes_nothing() {
+    let cluster = Cluster::start_one_with(&["push.allowed_urls=http://127.0.0.1:9/"]).await;
+    let address = cluster.place(1).client;
+    let topic = "projects/shop/topics/orders";
+    let hook = json!({"topic": topic, "pushConfig": {"pushEndpoint": "http://127.0.0.1:9/hook?token=classified"}});
+    let resources = ["topics/orders", "subscriptions/billing", "subscriptions/hook"];
+    for (path, body) in resources.into_iter().zip([Json::Null, json!({"topic": topic}), hook]) {
+        assert_eq!(call(&address, "PUT", path, body).await.status, 200);
+    }
+    let admin = close(&address).await;
+    let viewer = key(&address, &admin, "screen").await;
+    let by = async |key: &str, method: &str, path: &str, body: &str| {
+        let line = format!("{method} /v1/projects/shop/{path}");
+        send(&address, &line, &[&format!("authorization: Bearer {key}")], body.as_bytes()).await
+    };
+
+    let policy = r#"{"policy": {"bindings": [{"role": "roles/pubsub.viewer", "members": ["serviceAccount:screen"]}]}}"#;
+    for path in resources {
+        assert_eq!(by(&viewer, "GET", path, "").await.status, 403);
+        assert_eq!(by(&admin, "POST", &format!("{path}:setIamPolicy"), policy).await.status, 200);
+        let stored = by(&admin, "GET", &format!("{path}:getIamPolicy"), "").await.json();
+        assert_eq!(stored["bindings"][0]["role"], "roles/pubsub.viewer");
+    }
+    for (path, shown) in [("topics", topic), ("subscriptions", "hook?hidden"), ("subscriptions/hook", "hook?hidden")] {
+        let body = by(&viewer, "GET", path, "").await.body;
+        assert!(body.contains(shown) && !body.contains("classified"), "{body}");
+    }
+    for (method, path, body) in [
+        ("POST", "topics/orders:publish", r#"{"messages": [{"data": "AA=="}]}"#),
+        ("POST", "topics/orders:setIamPolicy", policy),
+        ("PATCH", "topics/orders", r#"{"topic": {}, "updateMask": "labels"}"#),
+        ("DELETE", "topics/orders", ""),
+        ("POST", "subscriptions/billing:pull", r#"{"maxMessages": 1}"#),
+        ("POST", "subscriptions/billing:acknowledge", r#"{"ackIds": ["a"]}"#),
+        ("POST", "subscriptions/billing:seek", r#"{"time": "2020-01-01T00:00:00Z"}"#),
+        ("POST", "subscriptions/hook:modifyPushConfig", r#"{"pushConfig": {}}"#),
+        ("PUT", "snapshots/billing", r#"{"subscription": "projects/shop/subscriptions/billing"}"#),
+        ("DELETE", "subscriptions/billing", ""),
+    ] {
+        assert_eq!(by(&viewer, method, path, body).await.status, 403, "{method} {path}");
+    }
+    cluster.stop().await;
+}

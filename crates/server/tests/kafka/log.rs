@@ -114,7 +114,7 @@ fn shown(data: &PartitionData) -> Vec<String> {
 }
 
 /// Looks up a timestamp in partition 0. Returns the offset and the timestamp.
-async fn list_offset(client: &mut Kafka, topic: &str, timestamp: i64) -> Result<(i64, i64), ErrorCode> {
+pub(super) async fn list_offset(client: &mut Kafka, topic: &str, timestamp: i64) -> Result<(i64, i64), ErrorCode> {
     let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
     let topics = vec![ListOffsetsTopic { name: topic.to_owned(), partitions }];
     let request = ListOffsetsRequest { topics, ..Default::default() };

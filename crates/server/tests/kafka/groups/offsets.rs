@@ -3,14 +3,17 @@
 use quorate_kafka_wire::messages::offset_delete_request::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic};
 use quorate_kafka_wire::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use quorate_kafka_wire::messages::{
-    DeleteGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest,
+    DeleteGroupsRequest, DeleteTopicsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest,
+    OffsetFetchRequest,
 };
 use quorate_kafka_wire::{ErrorCode, Field};
 use quorate_proto::v1;
 
 use super::{Member, committed, describe, fetch_offsets, find, join_alone, single_node};
 use crate::access::{close, grant, key, with_key};
-use crate::kafka::{Kafka, connect_with_key};
+use crate::kafka::connections::{fetch, one};
+use crate::kafka::log::{delete_records, list_offset, produce};
+use crate::kafka::{Kafka, connect_with_key, metadata};
 use crate::nodes::{self, create, topics};
 
 async fn codes(client: &mut Kafka, version: i16, commit: &OffsetCommitRequest) -> Vec<ErrorCode> {
@@ -120,6 +123,43 @@ async fn permissions_are_checked_per_group_and_topic(client: &mut Kafka, address
     assert_eq!(clerk.call(7, &fetch_offsets("app-2", &[("refunds", 0)])).await.unwrap().first_error(), denied);
     let listed = clerk.call(4, &ListGroupsRequest::default()).await.unwrap().groups;
     assert_eq!(listed.iter().map(|it| (&*it.group_id, &*it.protocol_type)).collect::<Vec<_>>(), [("app-2", "")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_viewer_sees_the_lag_of_a_group_but_reads_and_changes_nothing() {
+    let (cluster, mut client) = single_node().await;
+    let address = cluster.place(1).client;
+    let outsider = Member::outsider("billing");
+    produce(&mut client, "orders", &one("classified")).await.unwrap();
+    assert_eq!(codes(&mut client, 8, &outsider.commit(&[("orders", 0, 0)])).await, [ErrorCode::NONE]);
+    let admin = close(&address).await;
+    let secret = key(&address, &admin, "screen").await;
+    grant(&address, &admin, "key:screen", "viewer", "*").await.unwrap();
+    let viewer = &mut connect_with_key(&address, &secret).await;
+
+    let delete_topic = DeleteTopicsRequest { topic_names: vec!["orders".to_owned()], ..Default::default() };
+    let refused = [
+        viewer.call(12, &fetch("orders", 0)).await.unwrap().first_error(),
+        produce(viewer, "orders", &one("forged")).await.unwrap_err(),
+        delete_records(viewer, "orders", 1).await.unwrap_err(),
+        viewer.call(5, &delete_topic).await.unwrap().first_error(),
+    ];
+    assert_eq!(refused, [ErrorCode::TOPIC_AUTHORIZATION_FAILED; 4]);
+    let refused = [
+        viewer.call(9, &outsider.join()).await.unwrap().first_error(),
+        viewer.call(8, &outsider.commit(&[("orders", 0, 1)])).await.unwrap().first_error(),
+        viewer.call(0, &delete_offsets("billing", &["orders"])).await.unwrap().first_error(),
+        viewer.call(2, &DeleteGroupsRequest { groups_names: vec!["billing".to_owned()] }).await.unwrap().first_error(),
+    ];
+    assert_eq!(refused, [ErrorCode::GROUP_AUTHORIZATION_FAILED; 4]);
+
+    assert_eq!(metadata(viewer, &["orders"]).await.topics[0].partitions.len(), 2);
+    assert_eq!(viewer.call(4, &ListGroupsRequest::default()).await.unwrap().groups[0].group_id, "billing");
+    assert_eq!(viewer.call(2, &find("billing")).await.unwrap().first_error(), ErrorCode::NONE);
+    assert_eq!(viewer.call(5, &describe("billing")).await.unwrap().groups[0].group_state, "Empty");
+    assert_eq!(committed(viewer, "billing").await, ["orders/0=0"]);
+    assert_eq!(list_offset(viewer, "orders", -1).await, Ok((1, -1)));
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
