@@ -4,6 +4,7 @@ import subprocess
 import sys
 import threading
 from collections import defaultdict
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 from opentelemetry import trace
@@ -139,6 +140,27 @@ async def test_a_handler_that_outlasts_the_shutdown_timeout_is_cancelled(client:
 
         await subscriber.run(hang)
     assert attempts(client, 1) == {0: 2}
+
+
+@on_event_loop
+async def test_each_call_of_a_coroutine_has_its_own_task_and_context(client: Client, jobs: None) -> None:
+    publish(client, 20)
+    offset, tasks = contextvars.ContextVar("offset", default=-1), {}
+
+    async def handle(job: AsyncDelivery) -> None:
+        inherited = offset.get()
+        offset.set(job.offset)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                await asyncio.Event().wait()
+        tasks[asyncio.current_task()] = (inherited, offset.get())
+        if len(tasks) == 20:
+            subscriber.stop()
+
+    async with asyncio.timeout(TIMEOUT), AsyncClient() as aio:
+        subscriber = aio.subscriber("workers")
+        await subscriber.run(handle)
+    assert sorted(tasks.values()) == [(-1, number) for number in range(20)]
 
 
 def test_blocking_handlers_run_concurrently_and_may_use_the_client(client: Client, jobs: None) -> None:

@@ -81,6 +81,11 @@ async def test_the_futures_of_an_async_publisher_can_be_gathered_or_cancelled(cl
         (await publisher.send("stored all the same")).cancel()
         futures = [await publisher.send(number) for number in range(1_000)]
         assert [published.offset for published in await asyncio.gather(*futures)] == list(range(1, 1_001))
+        done, _ = await asyncio.wait([await publisher.send("waited for")], timeout=TIMEOUT)
+        assert done.pop().result().offset == 1_001 and (await (await publisher.send("awaited"))).offset == 1_002
+        unused = [await publisher.send(number) for number in range(5)]
+    assert unused[0].done() and unused[1].result().offset == 1_004 and unused[2].exception() is None
+    assert not unused[3].cancel() and "finished" in repr(unused[4])
 
 
 def test_a_received_message_survives_pickling(client: Client, jobs: None) -> None:

@@ -15,6 +15,10 @@ use tokio::sync::{Notify, oneshot};
 use crate::call::Call;
 use crate::runtime::locked;
 
+/// With this many jobs, the runtime's worker waits until Python has taken them, but at most for `BURST_PAUSE`.
+const BURST_MIN: usize = 4;
+const BURST_PAUSE: Duration = Duration::from_micros(200);
+
 /// The exception of a handler.
 #[derive(Debug)]
 pub(crate) struct Raised {
@@ -44,6 +48,7 @@ struct JobQueue {
     is_for_loop: bool,
     wakes_thread: Condvar,
     wakes_loop: Notify,
+    emptied: Condvar,
     next_id: AtomicU64,
 }
 
@@ -52,6 +57,7 @@ struct QueueState {
     jobs: VecDeque<Arc<Job>>,
     /// The jobs whose coroutines the event loop must cancel.
     cancelled: Vec<u64>,
+    is_announcing: bool,
     /// A thread was told to wake, and hasn't got the GIL yet. No other thread is woken until then, because it would
     /// only compete for the GIL with one that can do all the jobs.
     is_waking: bool,
@@ -158,13 +164,33 @@ impl JobQueue {
         (Waiter { queue: self, job }, outcome)
     }
 
-    fn push(&self, job: Arc<Job>) {
+    fn push(self: &Arc<Self>, job: Arc<Job>) {
         let mut state = locked(&self.state);
         if state.is_closed {
             return job.abandon();
         }
         state.jobs.push_back(job);
-        if self.is_for_loop { self.wakes_loop.notify_one() } else { self.wake_thread(state) }
+        if !std::mem::replace(&mut state.is_announcing, true) {
+            tokio::spawn(Arc::clone(self).announce());
+        }
+    }
+
+    /// Hands the jobs to Python together. Otherwise, each job and each answer would cost a switch between threads.
+    async fn announce(self: Arc<Self>) {
+        tokio::task::yield_now().await;
+        let mut state = locked(&self.state);
+        state.is_announcing = false;
+        let is_burst = state.jobs.len() >= BURST_MIN;
+        drop(state);
+        if self.is_for_loop {
+            self.wakes_loop.notify_one()
+        } else {
+            self.wake_thread(locked(&self.state))
+        }
+        if is_burst {
+            // Answers don't wake a worker that waits here, so it finds them together.
+            drop(self.emptied.wait_timeout_while(locked(&self.state), BURST_PAUSE, |state| !state.jobs.is_empty()));
+        }
     }
 
     fn wake_thread(&self, mut state: MutexGuard<'_, QueueState>) {
@@ -245,11 +271,15 @@ impl Handler {
             state.is_waking = false;
         }
         let job = state.jobs.pop_front()?;
+        let is_last = state.jobs.is_empty();
         self.0.wake_thread(state);
+        if is_last {
+            self.0.emptied.notify_one();
+        }
         Some(Invocation(job))
     }
 
-    /// Waits for the jobs that an event loop must start, and the ids of those to cancel. Gives `None` after `close`.
+    /// Gives an event loop the number of jobs to take, and the ids of those to cancel. Gives `None` after `close`.
     fn events(&self) -> Call {
         let queue = Arc::clone(&self.0);
         Call::new(false, async move {
@@ -258,8 +288,7 @@ impl Handler {
                     let mut state = locked(&queue.state);
                     let count = if queue.is_for_loop { state.jobs.len() } else { 0 };
                     if count > 0 || !state.cancelled.is_empty() {
-                        let started: Vec<_> = state.jobs.drain(..count).map(Invocation).collect();
-                        return Ok(Some((started, std::mem::take(&mut state.cancelled))));
+                        return Ok(Some((count, std::mem::take(&mut state.cancelled))));
                     }
                     if state.is_closed {
                         return Ok(None);

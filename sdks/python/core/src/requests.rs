@@ -5,11 +5,12 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, TryFutureExt as _};
+use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use quorate_client::{ClientError, Reply, Request, RequestBuilder};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::call::Call;
 use crate::client::{Client, Link};
@@ -31,7 +32,11 @@ pub(crate) fn prepare(request: RequestBuilder, attributes: Attributes, timeout: 
 
 pub(crate) fn send(link: &Link, request: RequestBuilder, retry_elsewhere: bool) -> Call {
     let request = if retry_elsewhere { request.retry_elsewhere() } else { request };
-    link.call(async move { Ok(reply_fields(request.await?)) })
+    link.call(async move {
+        // As a task, the request wakes its caller once, and not after each of its steps.
+        let reply = AbortOnDropHandle::new(tokio::spawn(request.into_future())).await;
+        Ok(reply_fields(reply.map_err(|panic| PyRuntimeError::new_err(panic.to_string()))??))
+    })
 }
 
 #[pyfunction]

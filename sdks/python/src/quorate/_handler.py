@@ -1,6 +1,7 @@
 """Calls the application's handlers. The core decides what runs when, and puts each call into a queue."""
 
 import contextvars
+import itertools
 import os
 import threading
 import types
@@ -151,23 +152,32 @@ class Handler:
     def _serving_loop(self) -> asyncio.AbstractEventLoop:
         with self._lock:
             self._loop = self._loop or _shared_loop()
-            self._dispatcher = self._dispatcher or asyncio.run_coroutine_threadsafe(self._dispatch(), self._loop)
+            if not self._dispatcher:
+                self._dispatcher = asyncio.run_coroutine_threadsafe(self._dispatch(), self._loop)
+                # A task that is cancelled before its first step runs no `finally`.
+                self._dispatcher.add_done_callback(self._end)
             return self._loop
+
+    def _end(self, *_: object) -> None:
+        self._stop()
+        self.core.close()
 
     async def _dispatch(self) -> None:
         """Starts and cancels the tasks of the calls."""
         loop = asyncio.get_running_loop()
         try:
             while events := await self.core.events():
-                started, cancelled = events
+                count, cancelled = events
                 for id in cancelled:
                     if task := self._tasks.get(id):
                         task.cancel()
-                while started:
-                    loop.create_task(self._call(started.pop(0)), context=self._context.copy())
+                for invocation in itertools.islice(iter(self.core.take, None), count):
+                    # A task that ends in its first step then never passes through the loop.
+                    asyncio.Task(self._call(invocation), loop=loop, context=self._context.copy(), eager_start=True)
+                # The next events may be there at once, and other tasks must get their turn.
+                await asyncio.sleep(0)
         finally:
-            self._stop()
-            self.core.close()
+            self._end()
         # The tasks that were just created register themselves in their first step.
         await asyncio.sleep(0)
         if tasks := list(self._tasks.values()):

@@ -11,7 +11,7 @@ from . import _core, _tracing
 from ._errors import check_range
 from ._message import Message, MessageOptions, as_message
 from ._sync import _blocking, _Context, _forward, wait
-lazy from . import _receipts
+lazy from . import _loop_receipts, _receipts
 
 # `send` rarely has to wait, so a coroutine that sends in a loop lets the event loop run after this many messages.
 _MESSAGES_PER_TURN = 256
@@ -61,7 +61,7 @@ class AsyncPublisher:
         self._core = _core.Publisher(core, topic, limits, sealer, pause_keys_on_failure)
         self._client, self._topic, self._timeout = core, topic, timeout
         self._sent = 0
-        self._on_loop: _receipts.LoopResolver | None = None
+        self._on_loop: _loop_receipts.LoopResolver | None = None
         _forget_idle_publishers()
 
     async def publish(
@@ -73,10 +73,9 @@ class AsyncPublisher:
         """
         timeout = self._timeout if timeout is None else timeout
         check_range("timeout", timeout, 0.001, 86_400)
-        message = as_message(data, options)
         if not _tracing.settings.spans:
-            return Published(*await self._core.publish(message, timeout))
-        message, end = self._in_span(message)
+            return Published(*await self._core.publish(_outgoing(data, options), timeout))
+        message, end = self._in_span(as_message(data, options))
         try:
             published = Published(*await self._core.publish(message, timeout))
         except BaseException as error:
@@ -87,7 +86,10 @@ class AsyncPublisher:
 
     async def send(self, data: object, **options: Unpack[MessageOptions]) -> asyncio.Future[Published]:
         """Queues a message, and returns a future of its outcome. Waits only while the buffer is full."""
-        future = await self._send(as_message(data, options), self._loop_future)
+        if _tracing.settings.spans:
+            future = await self._send_in_span(as_message(data, options), self._loop_future)
+        else:
+            future = self._loop_future(await self._core.send(_outgoing(data, options)))
         if self._sent % _MESSAGES_PER_TURN == 0:
             await asyncio.sleep(0)
         return future
@@ -110,26 +112,29 @@ class AsyncPublisher:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def _send[F: _receipts.AnyFuture](self, message: Message, future_of: Callable[[_core.Receipt], F]) -> F:
-        end = None
-        if _tracing.settings.spans:
-            message, end = self._in_span(message)
+    async def _send_in_span[F: _receipts.AnyFuture](self, message: Message, wrap: Callable[[_core.Receipt], F]) -> F:
+        message, end = self._in_span(message)
         try:
-            future = future_of(await self._core.send(message))
+            future = wrap(await self._core.send(message))
         except BaseException as error:
-            if end:
-                end(error)
+            end(error)
             raise
-        self._sent += 1
-        _sending.add(self)
-        if end:
-            future.add_done_callback(lambda done: end(_receipts.error_of(done)))
+        future.add_done_callback(lambda done: end(_receipts.error_of(done)))
         return future
 
+    def _thread_future(self, receipt: _core.Receipt) -> concurrent.futures.Future[Published]:
+        self._sent += 1
+        _sending.add(self)
+        return _receipts.LazyFuture(receipt)
+
     def _loop_future(self, receipt: _core.Receipt) -> asyncio.Future[Published]:
+        self._sent += 1
+        _sending.add(self)
         if not self._on_loop or self._on_loop.loop is not asyncio.get_running_loop():
-            self._on_loop = _receipts.LoopResolver()
-        return self._on_loop.future_of(receipt)
+            self._on_loop = _loop_receipts.LoopResolver()
+        future = _loop_receipts.LoopFuture()
+        future.receipt, future.resolver = receipt, self._on_loop
+        return future
 
     def _in_span(self, message: Message) -> tuple[Message, Callable[[BaseException | None], None]]:
         message = copy.copy(message)
@@ -158,14 +163,15 @@ class Publisher(_Context[AsyncPublisher]):
 
     def send(self, data: object, **options: Unpack[MessageOptions]) -> concurrent.futures.Future[Published]:
         """Queues a message, and returns a future of its outcome. Waits only while the buffer is full."""
-        inner, message = self._inner, as_message(data, options)
+        inner = self._inner
         if _tracing.settings.spans:
-            return wait(inner._send(message, _receipts.LazyFuture))
-        # This is `_send` without its coroutine, which would cost as much as the rest.
-        receipt = inner._core.send(message).wait()
-        inner._sent += 1
-        _sending.add(inner)
-        return _receipts.LazyFuture(receipt)
+            return wait(inner._send_in_span(as_message(data, options), inner._thread_future))
+        return inner._thread_future(inner._core.send(_outgoing(data, options)).wait())
+
+
+def _outgoing(data: object, options: MessageOptions) -> Message | bytes:
+    """Plain bytes need no `Message`, which would take a quarter of the time of a `send`."""
+    return data if type(data) is bytes and not options and not _tracing.with_trace({}) else as_message(data, options)
 
 
 def _forget_idle_publishers() -> None:

@@ -1,4 +1,4 @@
-"""The futures that `send` returns, and the thread or task that gives them their outcomes."""
+"""The futures that a blocking `send` returns, and the thread that gives them their outcomes."""
 
 import concurrent.futures
 import os
@@ -17,7 +17,7 @@ def error_of(future: AnyFuture) -> BaseException | None:
     return concurrent.futures.CancelledError() if future.cancelled() else future.exception()
 
 
-def _complete(future: AnyFuture, outcome: _core.Outcome) -> None:
+def complete(future: AnyFuture, outcome: _core.Outcome) -> None:
     if isinstance(outcome, tuple):
         future.set_result(Published(*outcome))
     else:
@@ -38,7 +38,7 @@ class LazyFuture(concurrent.futures.Future[Published]):
                 future: concurrent.futures.Future[Published] = concurrent.futures.Future()
                 future.set_running_or_notify_cancel()
                 if outcome := receipt.outcome():
-                    _complete(future, outcome)
+                    complete(future, outcome)
                 vars(self).update(vars(future))
                 if not outcome:
                     in_thread.watch(self, receipt)
@@ -70,7 +70,7 @@ class ThreadResolver:
         with self._resolving:
             self._ready += self._watcher.take()
             while self._ready:
-                _complete(*self._ready.popleft())
+                complete(*self._ready.popleft())
 
     def _run(self) -> None:
         while True:
@@ -85,34 +85,3 @@ class ThreadResolver:
 in_thread = ThreadResolver()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=in_thread.reset)
-
-# An event loop keeps only weak references to its tasks.
-_tasks: set[asyncio.Task[None]] = set()
-
-
-class LoopResolver:
-    """Completes futures in a task of the running loop, which lasts only while some are pending."""
-
-    def __init__(self) -> None:
-        self.loop = asyncio.get_running_loop()
-        self._watcher = _core.Watcher()
-        self._task: asyncio.Task[None] | None = None
-
-    def future_of(self, receipt: _core.Receipt) -> asyncio.Future[Published]:
-        future: asyncio.Future[Published] = self.loop.create_future()
-        self._watcher.add(future, receipt)
-        if not self._task or self._task.done():
-            self._task = self.loop.create_task(self._run())
-            _tasks.add(self._task)
-            self._task.add_done_callback(_tasks.discard)
-        return future
-
-    def resolve(self) -> None:
-        for future, outcome in self._watcher.take():
-            if not future.cancelled():
-                _complete(future, outcome)
-
-    async def _run(self) -> None:
-        while self._watcher:
-            await self._watcher.changed(False)
-            self.resolve()
