@@ -361,6 +361,14 @@ async fn a_node_that_missed_the_start_of_enforcement_denies_access() {
     let mut cluster = Cluster::start(3).await;
     let [first, _, third] = &cluster.places.clone()[..] else { panic!("three nodes") };
     create(&first.client, "orders", 1).await;
+    // A cluster can be closed without one of its nodes once it has its CA.
+    let observed = v1::SetAccessModeRequest { mode: v1::AccessMode::Observed.into() };
+    access(&first.client).await.set_access_mode(observed).await.unwrap();
+    nodes::eventually("the cluster has its CA", async || {
+        let settings = access(&first.client).await.get_access(v1::GetAccessRequest::default()).await.ok()?;
+        (!settings.into_inner().authority.is_empty()).then_some(())
+    })
+    .await;
     cluster.stop_node(third.id).await;
     close(&first.client).await;
     cluster.start_node(third.id).await;

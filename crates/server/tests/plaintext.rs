@@ -166,6 +166,7 @@ async fn grpc_and_http_need_tls_except_from_loopback_and_trusted_proxies() {
     let check = HealthCheckRequest { service: "quorate.ready".to_owned() };
     HealthClient::new(CLIENT.channel(client).await).check(check).await.unwrap();
     assert_response(&get(plaintext(CLIENT, client).await, "/", "").await, 200, "<html");
+    secured.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -187,6 +188,7 @@ async fn kafka_clients_are_refused_on_both_ports_before_they_send_their_key() {
         }
     }
     assert_eq!(secured.report().await, BTreeSet::from(["|TLS||192.0.2.7".to_owned()]));
+    secured.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -217,6 +219,7 @@ async fn metrics_need_tls_and_a_key_beyond_loopback_and_probes_need_neither() {
     for probe in ["/livez", "/readyz", "/readyz/replicas?wait=20"] {
         assert_response(&get(plaintext(CLIENT, metrics).await, probe, "").await, 200, "ok");
     }
+    secured.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -249,6 +252,7 @@ async fn plaintext_callers_are_reported_during_an_upgrade_and_cut_off_when_it_is
     kafka.call(12, &metadata_request(&["orders"])).await.expect_err("the connection is closed");
     assert_response(&get(plaintext(Remote(9), metrics).await, "/metrics", "").await, 403, "TLS_REQUIRED");
     secured.cluster.stop().await;
+    secured.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -272,6 +276,7 @@ async fn an_observed_cluster_reports_plaintext_and_cuts_it_off_when_it_is_closed
 
     secured.set_mode(v1::AccessMode::Closed).await;
     assert_needs_tls(&end_of(reading).await);
+    secured.cluster.stop().await;
 }
 
 #[test]

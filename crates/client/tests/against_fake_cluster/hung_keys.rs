@@ -248,6 +248,10 @@ async fn work_that_holds_the_slot_keeps_its_key_beyond_the_time_limit() {
     cluster.disconnect(1);
     sleep(10 * SECOND).await;
     assert_eq!(calls.text(), "+0");
+
+    // The second message's lease has expired behind the hung work, so it needs a redelivery.
+    sleep(10 * SECOND).await;
+    cluster.disconnect(1);
     sleep(10 * SECOND).await;
     assert_eq!(calls.text(), "+0 !0 +1 -1");
 }
