@@ -231,7 +231,8 @@ impl Bus {
         Ok(())
     }
 
-    /// Stops accepting work, and waits for running handlers, at most for [`BusSettings::stop_patience`].
+    /// Stops accepting work, and waits for running handlers, at most for [`BusSettings::stop_patience`]. Then it
+    /// cancels those of events and tasks.
     pub async fn stop(&self) {
         self.begin_stop();
         // If a handler outlasts the timeout, its message is redelivered, so the timeout is no error.

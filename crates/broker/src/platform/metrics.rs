@@ -135,7 +135,7 @@ impl Metrics {
         let help = "Connections and requests refused because a limit was reached, by the setting of that limit.";
         let refused = make.counters("refused_total", help, &["limit"])?;
         LIMITS.iter().for_each(|limit| drop(refused.with_label_values(&[limit])));
-        let help = "Requests without permission: refused by a closed cluster, or let through by an observed one.";
+        let help = "Requests without a permission or TLS: refused, or only reported, as in an observed cluster.";
         let access_refused = make.counters("access_refusals_total", help, &["outcome"])?;
         ["refused", "observed"].iter().for_each(|outcome| drop(access_refused.with_label_values(&[outcome])));
 

@@ -48,7 +48,7 @@ impl ClientBuilder {
             && let Some(server) = self.servers.iter().find(|server| !is_this_machine(server))
         {
             let why = format!(
-                "an API key is sent to another machine, such as {server}, only over TLS; set it up with --ca-file, QUORATE_CA_FILE or ClientBuilder::tls"
+                "an API key is sent to another machine, such as {server}, only over TLS; set it up with --ca-file, QUORATE_CA_FILE or the client's option `tls`"
             );
             return Err(ClientError::invalid_setting(why));
         }
