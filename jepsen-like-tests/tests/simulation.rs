@@ -132,10 +132,10 @@ fn a_machine_that_lost_its_disk_cannot_rejoin_under_its_old_id() {
     simulate(71_320_002, &["--seconds", "40"]).assert_passed();
 }
 
-/// A transfer fails and stops a replica, whose state machine then waits for the disk for more than ten seconds.
 #[test]
-fn a_node_outlasts_a_hung_disk_while_it_rebuilds_a_replica() {
-    simulate(9_101_000_007, &["--seconds", "15", "--faults", "some", "--tick", "5"]).assert_passed();
+fn nodes_outlast_hung_disks_during_partitions() {
+    let options = ["--workload", "routes", "--faults", "partition,hung-disk", "--seconds", "15", "--tick", "5"];
+    simulate(9_101_000_008, &options).assert_passed();
 }
 
 /// Clusters that begin with an older version, whose nodes are upgraded one by one when they restart.
