@@ -17,6 +17,7 @@ from contextlib import contextmanager
 import nats
 import quorate
 from client import measure, nats_leader, results
+from nats.aio.client import Client as NatsConnection
 
 PAYLOAD = os.urandom(100)
 IN_FLIGHT = 1_000
@@ -155,7 +156,7 @@ async def with_asyncio(servers: str, name: str, count: int, load: str) -> None:
         await client.topics.delete(name)
 
 
-async def small_messages_with_nats(connection: nats.NATS, name: str, count: int) -> None:
+async def small_messages_with_nats(connection: NatsConnection, name: str, count: int) -> None:
     stream = connection.jetstream(publish_async_max_pending=IN_FLIGHT)
     worker = await stream.pull_subscribe(name, durable=name)
     with measure("send"):

@@ -252,7 +252,6 @@ async fn plaintext_callers_are_reported_during_an_upgrade_and_cut_off_when_it_is
     kafka.call(12, &metadata_request(&["orders"])).await.expect_err("the connection is closed");
     assert_response(&get(plaintext(Remote(9), metrics).await, "/metrics", "").await, 403, "TLS_REQUIRED");
     secured.cluster.stop().await;
-    secured.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,7 +14,7 @@ pub(crate) const BUILD_LIKE_TESTS: [&str; 6] =
     ["build", "--locked", SHARED[0], SHARED[1], "--package=quorate-jepsen", "--examples"];
 
 /// The beginnings of the names of crates that no Rust test links.
-const BUILT_APART: [&str; 3] = ["xtask ", "quorate-python ", "pyo3"];
+const BUILT_APART: [&str; 4] = ["xtask ", "quorate-python ", "pyo3", "forkguard "];
 
 /// Fails if the workspace has a dependency or a feature that [`SHARED`] doesn't select.
 pub(crate) fn check(workspace: &Workspace) -> Result<Done, Failure> {

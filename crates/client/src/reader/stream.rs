@@ -28,7 +28,8 @@ impl ReadStream {
     pub(super) fn open(
         id: StreamId,
         route: Route,
-        (phase, is_in_zone): (Phase, bool),
+        phase: Phase,
+        is_in_zone: bool,
         request: pb::ReadRequest,
         events: mpsc::Sender<StreamEvent>,
     ) -> Self {

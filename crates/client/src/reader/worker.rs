@@ -164,12 +164,12 @@ impl Worker {
         let due = self.assignment.due(kind, |router, partition, failures| {
             replicas.get(&partition).cloned().or_else(|| settings.route(router, partition, failures))
         });
-        for (route, kind, partitions) in due {
-            self.open(route, kind, &partitions);
+        for (route, (phase, is_in_zone), partitions) in due {
+            self.open(route, phase, is_in_zone, &partitions);
         }
     }
 
-    fn open(&mut self, route: Route, (phase, is_in_zone): (Phase, bool), partitions: &[u32]) {
+    fn open(&mut self, route: Route, phase: Phase, is_in_zone: bool, partitions: &[u32]) {
         let position = |partition: &u32| {
             let start = Some(self.cursors.get(partition)?.position());
             Some(pb::PartitionPosition { partition: *partition, start })
@@ -189,7 +189,7 @@ impl Worker {
         };
         let events = self.event_sender.clone();
         self.assignment
-            .open(route, partitions, |id, route| ReadStream::open(id, route, (phase, is_in_zone), request, events));
+            .open(route, partitions, |id, route| ReadStream::open(id, route, phase, is_in_zone, request, events));
     }
 
     async fn take(&mut self, event: StreamEvent) -> Result<(), ClientError> {

@@ -107,8 +107,10 @@ pub(crate) fn raw_handler(kind: &str, handler: Handler) -> Result<RawHandler, Fa
         "request" => RawHandler::Request(Arc::new(move |request| requests::answer(&handler, request).boxed())),
         "event" => RawHandler::Event(Arc::new(move |message, call| handle(&handler, message, call).boxed())),
         "task" => RawHandler::Task(Arc::new(move |message, call| handle(&handler, message, call).boxed())),
-        "action" => RawHandler::Action(Arc::new(move |attempt| run_step(&handler, attempt).boxed())),
-        "compensation" => RawHandler::Compensation(Arc::new(move |attempt| run_step(&handler, attempt).boxed())),
+        "action" => RawHandler::Action(Arc::new(move |(attempt, limit)| run_step(&handler, attempt, limit).boxed())),
+        "compensation" => {
+            RawHandler::Compensation(Arc::new(move |(attempt, limit)| run_step(&handler, attempt, limit).boxed()))
+        }
         _ => return Err(Failure::value(format!("{kind:?} is no kind of handler"))),
     })
 }
@@ -124,7 +126,8 @@ fn handle(
 
 fn run_step(
     handler: &Handler,
-    (attempt, limit): (pb::SagaAttempt, Duration),
+    attempt: pb::SagaAttempt,
+    limit: Duration,
 ) -> impl Future<Output = Result<String, HandlerError>> + Send + use<> {
     let trace = [("traceparent", attempt.traceparent), ("tracestate", attempt.tracestate)];
     let trace: Attributes =
