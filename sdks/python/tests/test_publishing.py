@@ -2,6 +2,7 @@ import asyncio
 import concurrent.futures
 import json
 import pickle
+import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -86,6 +87,34 @@ async def test_the_futures_of_an_async_publisher_can_be_gathered_or_cancelled(cl
         unused = [await publisher.send(number) for number in range(5)]
     assert unused[0].done() and unused[1].result().offset == 1_004 and unused[2].exception() is None
     assert not unused[3].cancel() and "finished" in repr(unused[4])
+
+
+@on_event_loop
+async def test_a_future_completes_after_all_other_tasks_are_cancelled(jobs: None, quorate_cluster: DevCluster) -> None:
+    async with AsyncClient() as aio, aio.publisher("jobs") as publisher:
+        await publisher.publish("first")
+        quorate_cluster.cli("dev", "pause", "all")
+        try:
+            future = await publisher.send("second")
+            assert not future.done()
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                task.cancel()
+        finally:
+            quorate_cluster.cli("dev", "resume", "all")
+        assert (await future).offset == 1
+
+
+def test_futures_complete_after_a_callback_has_exited(client: Client, jobs: None, quorate_cluster: DevCluster) -> None:
+    publisher = client.publisher("jobs")
+    publisher.publish("first")
+    quorate_cluster.cli("dev", "pause", "all")
+    try:
+        futures = [publisher.send(number) for number in range(3)]
+        for future in futures:
+            future.add_done_callback(lambda _: sys.exit(1))
+    finally:
+        quorate_cluster.cli("dev", "resume", "all")
+    assert [future.result(TIMEOUT).offset for future in futures] == [1, 2, 3]
 
 
 def test_a_received_message_survives_pickling(client: Client, jobs: None) -> None:

@@ -1,7 +1,8 @@
-"""The futures that `send` returns under asyncio, and the task that gives them their outcomes."""
+"""The futures that `send` returns under asyncio, and the coroutine that gives them their outcomes."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any
 
 from . import _core
@@ -36,21 +37,21 @@ class LoopFuture(asyncio.Future[Published]):
 
 
 class LoopResolver:
-    """Completes futures in a task of the running loop, which lasts only while some are pending."""
+    """Completes futures in a coroutine on the running loop, which lasts only while some are pending."""
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self._watcher = _core.Watcher()
-        self._task: asyncio.Task[None] | None = None
+        self._is_running = False
 
     def watch(self, future: LoopFuture, receipt: _core.Receipt) -> None:
         if outcome := receipt.outcome():
             complete(future, outcome)
-        elif not self.loop.is_closed():
-            self._watcher.add(future, receipt)
-            if not self._task or self._task.done():
-                # The core keeps a task that waits for it from the garbage collector.
-                self._task = self.loop.create_task(self._run())
+            return
+        self._watcher.add(future, receipt)
+        if not self._is_running and not self.loop.is_closed():
+            self._is_running = True
+            self.loop.call_soon(lambda: _drive(self._run()))
 
     def resolve(self) -> None:
         for future, outcome in self._watcher.take():
@@ -58,6 +59,18 @@ class LoopResolver:
                 complete(future, outcome)
 
     async def _run(self) -> None:
-        while self._watcher:
-            await self._watcher.changed(False)
-            self.resolve()
+        try:
+            while self._watcher:
+                await self._watcher.changed(False)
+                self.resolve()
+        finally:
+            self._is_running = False
+
+
+def _drive(coroutine: Coroutine[Any, None, None]) -> None:
+    """Runs a coroutine without a task, because a shutdown may cancel all tasks and then await a message's future.
+
+    The core holds the future that the coroutine yields, which keeps both from the garbage collector.
+    """
+    with suppress(StopIteration):
+        coroutine.send(None).add_done_callback(lambda _: _drive(coroutine))

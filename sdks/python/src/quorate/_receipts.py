@@ -8,6 +8,7 @@ from typing import Any
 lazy import asyncio
 
 from . import _core
+from ._errors import logger
 from ._publisher import Published
 
 type AnyFuture = concurrent.futures.Future[Published] | asyncio.Future[Published]
@@ -74,10 +75,14 @@ class ThreadResolver:
 
     def _run(self) -> None:
         while True:
-            self._watcher.changed(True).wait()
-            self.resolve()
+            if not self._ready:
+                self._watcher.changed(True).wait()
+            try:
+                self.resolve()
+            except SystemExit, KeyboardInterrupt:
+                logger().exception("the callback of a future can't end the program from the client's thread")
             with self.lock:
-                if not self._watcher:
+                if not self._watcher and not self._ready:
                     self._is_running = False
                     return
 
