@@ -6,6 +6,7 @@ import threading
 from collections import defaultdict
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
@@ -161,6 +162,26 @@ async def test_each_call_of_a_coroutine_has_its_own_task_and_context(client: Cli
         subscriber = aio.subscriber("workers")
         await subscriber.run(handle)
     assert sorted(tasks.values()) == [(-1, number) for number in range(20)]
+
+
+@on_event_loop
+async def test_the_task_factory_of_the_loop_makes_the_task_of_a_handler(client: Client, jobs: None) -> None:
+    publish(client, 1)
+    made, used = [], []
+
+    def factory(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+        made.append(asyncio.Task(coroutine, loop=loop, **options))
+        return made[-1]
+
+    async def handle(_: AsyncDelivery) -> None:
+        used.append(asyncio.current_task())
+        subscriber.stop()
+
+    asyncio.get_running_loop().set_task_factory(factory)
+    async with AsyncClient() as aio:
+        subscriber = aio.subscriber("workers")
+        await subscriber.run(handle)
+    assert used[0] in made
 
 
 def test_blocking_handlers_run_concurrently_and_may_use_the_client(client: Client, jobs: None) -> None:

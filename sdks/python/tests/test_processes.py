@@ -5,7 +5,7 @@ import http.client
 import json
 import re
 import socket
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -94,8 +94,9 @@ def test_the_program_ends_while_the_tasks_of_a_stopped_loop_wait_in_a_publisher(
     assert texts(client, "jobs")[0] == "queued"
 
 
+@pytest.mark.parametrize("waits", [True, False])
 @pytest.mark.parametrize("kind", ["replier", "bus"])
-def test_requests_no_longer_go_to_a_handler_whose_event_loop_has_ended(client: Client, kind: str) -> None:
+def test_requests_no_longer_go_to_a_handler_whose_event_loop_has_ended(client: Client, kind: str, waits: bool) -> None:
     async def answer(_: object) -> None: ...
 
     async def start() -> None:
@@ -106,15 +107,44 @@ def test_requests_no_longer_go_to_a_handler_whose_event_loop_has_ended(client: C
             bus.register_request_handler("price", answer)
             await bus.start()
 
+    async def start_without_waiting() -> None:
+        """If the broker answers fast enough, `start` never yields, and the loop ends before any other task has run."""
+        starting = start()
+        with suppress(StopIteration):
+            until(lambda: starting.send(None) is None)
+
     def is_refused() -> bool:
         with pytest.raises(QuorateError) as raised:
             client.request("shop.price", 1, timeout=1)
         return raised.value.reason == "NO_REPLIER"
 
     aio = AsyncClient()
-    asyncio.run(start())
+    asyncio.run(start() if waits else start_without_waiting())
     until(is_refused)
     asyncio.run(aio.close())
+
+
+@pytest.mark.parametrize("first_step", ["pass", "await asyncio.sleep(0)"])
+def test_an_exit_in_a_coroutine_ends_the_program(
+    client: Client, jobs: None, capfd: pytest.CaptureFixture[str], first_step: str
+) -> None:
+    publish(client, 20)
+    program = f"""
+        import asyncio, sys, quorate
+        async def handle(job):
+            {first_step}
+            sys.exit(3)
+        async def main():
+            async with quorate.AsyncClient() as client:
+                await client.subscriber("workers", shutdown_timeout=3_600).run(handle)
+        try:
+            asyncio.run(main())
+        except SystemExit as exit:
+            print(exit.code)
+    """
+    assert output_of(program) == "3\n"
+    assert "never retrieved" not in capfd.readouterr().err
+    assert status(client, "workers", "backlog_messages") == 20
 
 
 @pytest.mark.parametrize("call", ["list(subscriber)", "client.publish('full', 'last', timeout=2)"])

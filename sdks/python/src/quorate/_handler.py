@@ -82,7 +82,9 @@ class Handler:
         if self._dispatcher and self._is_blocking:
             concurrent.futures.wait([self._dispatcher], _CANCEL_SECONDS + 1)
         elif self._dispatcher:
-            await asyncio.wait([asyncio.wrap_future(self._dispatcher)])
+            ended = asyncio.wrap_future(self._dispatcher)
+            ended.add_done_callback(_retrieve_exit)
+            await asyncio.wait([ended])
 
     def _add_thread(self) -> None:
         with self._lock:
@@ -146,6 +148,9 @@ class Handler:
             if not invocation.enter_loop():
                 task.cancel()
             return await result
+        except SystemExit, KeyboardInterrupt:
+            task.add_done_callback(_retrieve_exit)
+            raise
         finally:
             del self._tasks[invocation.id]
 
@@ -173,7 +178,7 @@ class Handler:
                         task.cancel()
                 for invocation in itertools.islice(iter(self.core.take, None), count):
                     # A task that ends in its first step then never passes through the loop.
-                    asyncio.Task(self._call(invocation), loop=loop, context=self._context.copy(), eager_start=True)
+                    loop.create_task(self._call(invocation), context=self._context.copy(), eager_start=True)
                 # The next events may be there at once, and other tasks must get their turn.
                 await asyncio.sleep(0)
         finally:
@@ -184,6 +189,12 @@ class Handler:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks, timeout=_CANCEL_SECONDS)
+
+
+def _retrieve_exit(future: asyncio.Future[Any]) -> None:
+    """Keeps asyncio from logging an exit as never retrieved, because the loop has already raised it."""
+    with suppress(SystemExit, KeyboardInterrupt, asyncio.CancelledError):
+        future.result()
 
 
 @types.coroutine
