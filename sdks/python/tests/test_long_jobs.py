@@ -158,7 +158,9 @@ async def test_a_job_that_never_ends_becomes_a_dead_letter(
     assert len(attempts) == calls
 
 
-def test_a_thread_that_stops_at_a_lost_lease_acknowledges_nothing(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_thread_that_stops_at_a_lost_lease_acknowledges_nothing(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     publish(client, 1)
     attempts = Queue[int]()
 
