@@ -13,9 +13,8 @@ from confluent_kafka import KafkaError, Producer
 from conftest import Cluster, eventually
 from kafka_clients import TIMEOUT
 from quorate import Client, Compaction, DeadLetter, LocalRetention, Message, QuorateError, Retention, v1
-from quorate._batch import encode_batch, partition_for_key
-from quorate._message import to_wire
 from quorate.v1 import publisher_pb2_grpc
+from wire import encode_batch, partition_for_key, to_wire
 
 OPTIONS = ["--nodes", "1"]
 
@@ -155,7 +154,8 @@ class Origins:
 
     def read(self, topic: str) -> list[v1.ReceivedMessage]:
         with self.client.reader(topic, stop_at_end=True) as reader:
-            return [message._wire for message in reader]
+            requests = [v1.GetMessageRequest(message_id=message.message_id) for message in reader]
+        return [self.client.call(request, v1.GetMessageResponse).message for request in requests]
 
     def _source_with(self, message: Message) -> str:
         """Creates a topic without rules that has the message. Its delay is shortened, so that it is delivered."""
@@ -179,7 +179,7 @@ def options_of(message: Message) -> dict[str, Any]:
 
 def batch_of(topic: v1.Topic, messages: list[Message]) -> v1.PublishStreamRequest:
     partition = messages[0].partition or 0
-    batch = encode_batch(messages, topic.topic_id, partition, int(time.time() * 1000), (0, 0, 0))
+    batch = encode_batch(messages, topic.topic_id, partition)
     return v1.PublishStreamRequest(sequence=1, topic_id=topic.topic_id, partition=partition, batch=batch)
 
 
@@ -220,7 +220,7 @@ def test_a_message_that_breaks_a_rule(origins: Origins, name: str, origin: str, 
     topic = origins.create(breach.settings | needed)
     if breach.has_schema:
         origins.client.schemas.set_for_topic(topic.name, "order")
-    home = partition_for_key(topic.topic_id, KEY, topic.partitions)
+    home = partition_for_key(KEY, topic.partitions)
     options = {"ordering_key": KEY, "partition": 1 - home if breach.is_misplaced else None} | breach.options
     message = Message(breach.data, **options)
     refusal = refusal_of(lambda: send(topic, message))
