@@ -89,6 +89,7 @@ const (
 	ErrSubscriptionExists       Reason = "SUBSCRIPTION_EXISTS"
 	ErrSubscriptionNotFound     Reason = "SUBSCRIPTION_NOT_FOUND"
 	ErrTierUnavailable          Reason = "TIER_UNAVAILABLE"
+	ErrTlsRequired              Reason = "TLS_REQUIRED"
 	ErrTooFewNodes              Reason = "TOO_FEW_NODES"
 	ErrTooManyAttributes        Reason = "TOO_MANY_ATTRIBUTES"
 	ErrTooManyDeleted           Reason = "TOO_MANY_DELETED"
@@ -203,6 +204,7 @@ var executedByReason = map[Reason]Executed{
 	ErrSubscriptionExists:       NotExecuted,
 	ErrSubscriptionNotFound:     NotExecuted,
 	ErrTierUnavailable:          NotExecuted,
+	ErrTlsRequired:              NotExecuted,
 	ErrTooFewNodes:              NotExecuted,
 	ErrTooManyAttributes:        NotExecuted,
 	ErrTooManyDeleted:           NotExecuted,
