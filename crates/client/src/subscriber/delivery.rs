@@ -220,6 +220,13 @@ impl Delivery {
         self.is_valid() && control.take(self.number)
     }
 
+    /// Keeps [`Subscriber::run`](crate::Subscriber::run) from logging this attempt's failure.
+    pub fn mark_error_logged(&self) {
+        if let Some(run) = &self.run {
+            run.slot.mark_error_logged();
+        }
+    }
+
     /// Returns true unless this client knows that the lease is lost or the delivery is revoked.
     pub(super) fn is_valid(&self) -> bool {
         // Leases end with their stream, so the message may already have gone to another subscriber.

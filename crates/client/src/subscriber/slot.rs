@@ -80,7 +80,7 @@ impl HandlerSlot {
 
     /// Keeps the subscriber from logging the handler's error, because the work has logged it with more detail.
     pub fn mark_error_logged(&self) {
-        self.state().is_error_logged.store(true, Ordering::Relaxed);
+        self.state().mark_error_logged();
     }
 
     /// Returns the message without counting an attempt, and [stops](crate::SubscriberControl::stop) the subscriber. Use
@@ -113,6 +113,10 @@ pub(super) struct SlotState {
 impl SlotState {
     pub(super) fn is_blocking(&self) -> bool {
         self.is_blocking.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn mark_error_logged(&self) {
+        self.is_error_logged.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn is_error_logged(&self) -> bool {

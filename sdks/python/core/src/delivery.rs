@@ -134,12 +134,16 @@ impl Delivery {
             return Err(Failure::known("DELIVERY_LOST", "only the process that has got a delivery can settle it"));
         }
         let delay = delay.map(|seconds| duration("delay", seconds)).transpose()?;
-        let outcome = self.settle_with(action == "ack", |delivery| match (action, delay) {
-            ("ack", _) => delivery.ack().boxed(),
-            ("release", _) => delivery.release_and_wait().boxed(),
-            ("dead_letter", _) => delivery.dead_letter(error).boxed(),
-            (_, Some(delay)) => delivery.nack_after(delay, error).boxed(),
-            (_, None) => delivery.nack(error).boxed(),
+        let outcome = self.settle_with(action == "ack", |delivery| {
+            // Python logs only exceptions, because a handler that fails its own message knows why.
+            delivery.mark_error_logged();
+            match (action, delay) {
+                ("ack", _) => delivery.ack().boxed(),
+                ("release", _) => delivery.release_and_wait().boxed(),
+                ("dead_letter", _) => delivery.dead_letter(error).boxed(),
+                (_, Some(delay)) => delivery.nack_after(delay, error).boxed(),
+                (_, None) => delivery.nack(error).boxed(),
+            }
         });
         Ok(Call::new(self.0.origin.is_blocking, async move {
             Ok(match outcome.await? {
