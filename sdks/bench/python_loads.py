@@ -38,7 +38,7 @@ async def reply(request):
 async def main():
     connection = await nats.connect(sys.argv[1])
     await connection.subscribe(sys.argv[2], cb=reply)
-    await connection.flush()
+    await connection.request(sys.argv[2], b"", timeout=5)
     print(flush=True)
     await asyncio.to_thread(sys.stdin.read)
 asyncio.run(main())
