@@ -319,8 +319,8 @@ reasons! {
         "The import doesn't fit the topic: it was promoted, its log ends at another offset, or another topic has its id."
         "See `quorate mirror status`. To start over, delete the copy; `quorate restore --as` gives a topic a new id."
     Unsupported "UNSUPPORTED" UNIMPLEMENTED No Surface
-        "The request uses a feature of Google Cloud that has no counterpart here."
-        "Leave out the field that the error names; see docs/clients/google-pubsub.md."
+        "The request needs a setting that the node lacks, or a feature of Google Cloud without a counterpart here."
+        "Add the setting that the error names, or leave out the field; see docs/clients/google-pubsub.md."
     RouteLoop "ROUTE_LOOP" FAILED_PRECONDITION No Surface
         "Messages that take this route, or become dead letters this way, would come back to their topic by a route, again and again."
         "Choose other topics. `quorate route ls` shows the routes that there are."
