@@ -74,6 +74,8 @@ impl Nodes {
         settings.extend(shared.map(str::to_owned));
         if self.path("stores.key").exists() {
             settings.extend(["blobs.key_file=stores.key", "tier.key_file=stores.key"].map(str::to_owned));
+        } else {
+            settings.push("blobs.accept_exposure=true".to_owned());
         }
         if node == ENCRYPTED_NODE && self.path("master.key").exists() {
             settings.push("storage.key_file=master.key".to_owned());
