@@ -351,9 +351,7 @@ impl Choice {
             node.signal(signal)?;
         }
         for (id, row) in chosen.iter().zip(rows) {
-            if signal == Signal::SIGKILL {
-                cluster.node(*id)?.wait_until_killed().await?;
-            }
+            cluster.node(*id)?.wait_for_effect(signal).await?;
             output.result(&row, || {
                 format!("node {id} {done}{}", row.pid.map_or_else(String::new, |pid| format!(" (process {pid})")))
             })?;

@@ -249,11 +249,16 @@ impl DevNode {
         }
     }
 
-    /// Waits for the end of a process that was killed.
-    pub(crate) async fn wait_until_killed(&self) -> Result<(), Failure> {
+    /// Waits until a signal has killed or paused the process. On a busy machine, it can still answer until then.
+    pub(crate) async fn wait_for_effect(&self, signal: Signal) -> Result<(), Failure> {
+        let state = match signal {
+            Signal::SIGKILL => ProcessState::Gone,
+            Signal::SIGSTOP => ProcessState::Paused,
+            _ => return Ok(()),
+        };
         match &self.process {
-            Some(process) if !process.ends_within(STOP_TIMEOUT).await => {
-                Err(Failure::new(format!("node {} (process {}) is still running after SIGKILL", self.id, process.pid)))
+            Some(process) if !process.reaches(state, STOP_TIMEOUT).await => {
+                Err(Failure::new(format!("node {} (process {}) is still running after {signal}", self.id, process.pid)))
             }
             _ => Ok(()),
         }
@@ -272,12 +277,12 @@ impl DevNode {
     /// Waits for the process to exit, and kills it after a timeout.
     pub(crate) async fn wait_until_stopped(&self) -> Result<(), Failure> {
         let Some(process) = &self.process else { return Ok(()) };
-        if process.ends_within(STOP_TIMEOUT).await {
+        if process.reaches(ProcessState::Gone, STOP_TIMEOUT).await {
             return Ok(());
         }
         notice!("node {} has not stopped within {} s and is killed", self.id, STOP_TIMEOUT.as_secs());
         process.signal(Signal::SIGKILL)?;
-        self.wait_until_killed().await
+        self.wait_for_effect(Signal::SIGKILL).await
     }
 
     fn start(&mut self) -> Result<(), Failure> {

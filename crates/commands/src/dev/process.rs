@@ -65,10 +65,10 @@ impl ProcessIdentity {
         }
     }
 
-    /// Waits for the process to exit; returns false after a timeout.
-    pub(crate) async fn ends_within(&self, time_limit: Duration) -> bool {
+    /// Waits until the process has this state, or has exited. Returns false after a timeout.
+    pub(crate) async fn reaches(&self, state: ProcessState, time_limit: Duration) -> bool {
         let deadline = Instant::now() + time_limit;
-        while self.state() != ProcessState::Gone {
+        while ![state, ProcessState::Gone].contains(&self.state()) {
             if Instant::now() >= deadline {
                 return false;
             }
@@ -122,12 +122,11 @@ mod tests {
         assert_ne!(process.state(), ProcessState::Gone);
 
         assert!(process.signal(Signal::SIGSTOP).expect("may be stopped"));
-        while process.state() != ProcessState::Paused {
-            tokio::task::yield_now().await;
-        }
+        assert!(process.reaches(ProcessState::Paused, Duration::from_secs(10)).await);
+        assert_eq!(process.state(), ProcessState::Paused);
         assert!(process.signal(Signal::SIGCONT).expect("may be continued"));
         assert!(process.signal(Signal::SIGKILL).expect("may be killed"));
-        assert!(process.ends_within(Duration::from_secs(10)).await);
+        assert!(process.reaches(ProcessState::Gone, Duration::from_secs(10)).await);
         assert!(!process.signal(Signal::SIGKILL).expect("nothing to do"));
         child.wait().expect("it ended");
     }
