@@ -151,9 +151,13 @@ def test_pods_form_a_cluster_replace_a_lost_volume_and_grow(network, is_open):
         pod = job["spec"]["template"]
         check = release.start("scale-down", pod)
         check.kill()
-        with pytest.raises(AssertionError) as refusal:
+        # `eventually` doesn't retry the failure of `pytest.raises`, and a new node has no replicas at first.
+        refusal = ""
+        try:
             check.run(*(word.replace("$$", "$") for word in pod["spec"]["containers"][0]["command"]))
-        assert f"{broker.data.name}:9090, which still holds replicas" in str(refusal.value)
+        except AssertionError as error:
+            refusal = str(error)
+        assert f"{broker.data.name}:9090, which still holds replicas" in refusal
 
     second.kill()
     second.replace_volume()
