@@ -22,6 +22,7 @@ const PUBLIC: &[&str] = &[
     "quorate/v1/schedule.proto",
     "quorate/v1/blob.proto",
     "quorate/v1/saga.proto",
+    "quorate/v1/bus.proto",
     "quorate/v1/consumer_group.proto",
     "quorate/v1/archive.proto",
     "quorate/v1/diagnostics.proto",
