@@ -1024,7 +1024,12 @@ type Delivery struct {
 	// The error text of this message's last nack, if any.
 	LastError string `protobuf:"bytes,4,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
 	// Set only for ordered subscriptions.
-	KeyOrder      KeyOrder `protobuf:"varint,5,opt,name=key_order,json=keyOrder,proto3,enum=quorate.v1.KeyOrder" json:"key_order,omitempty"`
+	KeyOrder KeyOrder `protobuf:"varint,5,opt,name=key_order,json=keyOrder,proto3,enum=quorate.v1.KeyOrder" json:"key_order,omitempty"`
+	// An earlier attempt ended without an answer, so this message may have crashed its consumer. Run it while no other
+	// handler runs, so that another crash costs no other message an attempt.
+	RunAlone bool `protobuf:"varint,6,opt,name=run_alone,json=runAlone,proto3" json:"run_alone,omitempty"`
+	// How many attempts may follow this one. 0: if it fails, the message becomes a dead letter. Absent: no limit.
+	AttemptsLeft  *uint32 `protobuf:"varint,7,opt,name=attempts_left,json=attemptsLeft,proto3,oneof" json:"attempts_left,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1094,6 +1099,20 @@ func (x *Delivery) GetKeyOrder() KeyOrder {
 	return KeyOrder_KEY_ORDER_UNSPECIFIED
 }
 
+func (x *Delivery) GetRunAlone() bool {
+	if x != nil {
+		return x.RunAlone
+	}
+	return false
+}
+
+func (x *Delivery) GetAttemptsLeft() uint32 {
+	if x != nil && x.AttemptsLeft != nil {
+		return *x.AttemptsLeft
+	}
+	return 0
+}
+
 type DeliveryRanges struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ranges        []*DeliveryRange       `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
@@ -1143,7 +1162,8 @@ func (x *DeliveryRanges) GetRanges() []*DeliveryRange {
 type DeliveryRange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	First *Delivery              `protobuf:"bytes,1,opt,name=first,proto3" json:"first,omitempty"`
-	// First attempts without a key order. They share the priority, delivery time, expiry time and publisher of `first`.
+	// First attempts without a key order. They share the priority, delivery time, expiry time, publisher and
+	// `attempts_left` of `first`.
 	Following     []*FollowingMessage `protobuf:"bytes,2,rep,name=following,proto3" json:"following,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2076,14 +2096,17 @@ const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"Deliveries\x124\n" +
 	"\n" +
 	"deliveries\x18\x01 \x03(\v2\x14.quorate.v1.DeliveryR\n" +
-	"deliveries\"\xd5\x01\n" +
+	"deliveries\"\xae\x02\n" +
 	"\bDelivery\x125\n" +
 	"\amessage\x18\x01 \x01(\v2\x1b.quorate.v1.ReceivedMessageR\amessage\x12\x15\n" +
 	"\x06ack_id\x18\x02 \x01(\tR\x05ackId\x12)\n" +
 	"\x10delivery_attempt\x18\x03 \x01(\rR\x0fdeliveryAttempt\x12\x1d\n" +
 	"\n" +
 	"last_error\x18\x04 \x01(\tR\tlastError\x121\n" +
-	"\tkey_order\x18\x05 \x01(\x0e2\x14.quorate.v1.KeyOrderR\bkeyOrder\"C\n" +
+	"\tkey_order\x18\x05 \x01(\x0e2\x14.quorate.v1.KeyOrderR\bkeyOrder\x12\x1b\n" +
+	"\trun_alone\x18\x06 \x01(\bR\brunAlone\x12(\n" +
+	"\rattempts_left\x18\a \x01(\rH\x00R\fattemptsLeft\x88\x01\x01B\x10\n" +
+	"\x0e_attempts_left\"C\n" +
 	"\x0eDeliveryRanges\x121\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x19.quorate.v1.DeliveryRangeR\x06ranges\"w\n" +
 	"\rDeliveryRange\x12*\n" +
@@ -2293,6 +2316,7 @@ func file_quorate_v1_subscriber_proto_init() {
 		(*SubscribeResponse_SettlementRanges)(nil),
 		(*SubscribeResponse_Recall)(nil),
 	}
+	file_quorate_v1_subscriber_proto_msgTypes[11].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

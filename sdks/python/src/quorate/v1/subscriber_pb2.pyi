@@ -434,10 +434,14 @@ class Delivery(_message.Message):
     DELIVERY_ATTEMPT_FIELD_NUMBER: _builtins.int
     LAST_ERROR_FIELD_NUMBER: _builtins.int
     KEY_ORDER_FIELD_NUMBER: _builtins.int
+    RUN_ALONE_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_LEFT_FIELD_NUMBER: _builtins.int
     ack_id: _builtins.str
     delivery_attempt: _builtins.int
     last_error: _builtins.str
     key_order: Global___KeyOrder.ValueType
+    run_alone: _builtins.bool
+    attempts_left: _builtins.int
     @_builtins.property
     def message(self) -> _message_pb2.ReceivedMessage: ...
     def __init__(
@@ -448,12 +452,16 @@ class Delivery(_message.Message):
         delivery_attempt: _builtins.int = ...,
         last_error: _builtins.str = ...,
         key_order: Global___KeyOrder.ValueType = ...,
+        run_alone: _builtins.bool = ...,
+        attempts_left: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_attempts_left", b"_attempts_left", "attempts_left", b"attempts_left", "message", b"message"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack_id", b"ack_id", "delivery_attempt", b"delivery_attempt", "key_order", b"key_order", "last_error", b"last_error", "message", b"message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempts_left", b"_attempts_left", "ack_id", b"ack_id", "attempts_left", b"attempts_left", "delivery_attempt", b"delivery_attempt", "key_order", b"key_order", "last_error", b"last_error", "message", b"message", "run_alone", b"run_alone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__attempts_left: _TypeAlias = _typing.Literal["attempts_left"]  # noqa: Y015
+    _WhichOneofArgType__attempts_left: _TypeAlias = _typing.Literal["_attempts_left", b"_attempts_left"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__attempts_left) -> _WhichOneofReturnType__attempts_left | None: ...
 
 Global___Delivery: _TypeAlias = Delivery  # noqa: Y015
 
