@@ -279,6 +279,12 @@ reasons! {
     VersionNotFound "VERSION_NOT_FOUND" NOT_FOUND No Surface
         "The stream never had this version. It may be that of another stream, or of a deleted topic with the same name."
         "Use a version that reading or appending to this stream returned."
+    TaskFailed "TASK_FAILED" FAILED_PRECONDITION NotApplicable Surface
+        "The task has no result, because it became a dead letter, was cancelled, has expired, or is no longer known."
+        "The fact `state` says which, and `cause` is the error of its last attempt. `quorate dlq redrive` runs a dead task again."
+    ResultNotFound "RESULT_NOT_FOUND" NOT_FOUND NotApplicable Surface
+        "The task is done, but no result is stored: the result has expired, or the task's handler declares none."
+        "Read results within the bus's result retention, a day by default. Check that the worker declares a result."
     SagaNotFound "SAGA_NOT_FOUND" NOT_FOUND No Surface
         "The bus has no saga with this id: none was started, its states were deleted, or its stream has no valid state."
         "`quorate saga ls` lists the sagas. If the error names a field, correct the program that appended the state."
