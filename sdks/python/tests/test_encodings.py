@@ -1,11 +1,14 @@
 import enum
 import pickle
+import socket
 import subprocess
 import sys
+import threading
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple, NotRequired, ReadOnly, TypedDict
 from uuid import UUID
 
 import pydantic
@@ -13,6 +16,10 @@ import pytest
 from waiting import fails
 
 from quorate import Message, Payload, Published, QuorateError, v1
+from quorate._payload import check_readable
+
+if TYPE_CHECKING:
+    from fractions import Fraction
 
 
 class Size(enum.Enum):
@@ -65,12 +72,78 @@ class Cancelled:
 
 @dataclass
 class Shipped:
-    id: int
+    id: Final[int]
+
+
+type OrderId = int
+type Event = Placed | Cancelled
+type Pair[T] = tuple[T, T]
+type Tree = dict[str, Tree] | date
+
+
+class Point(NamedTuple):
+    day: date
+    size: Size = Size.SMALL
+
+
+class Stamp[T](TypedDict):
+    value: ReadOnly[T]
+    note: "NotRequired[str]"  # noqa: UP037 - as under `from __future__ import annotations`
+
+
+class Page[T](pydantic.BaseModel):
+    items: list[T]
+
+
+@dataclass
+class Box[T]:
+    item: T
+
+
+@dataclass
+class Shelf[T]:
+    page: Page[T]
+
+
+@dataclass
+class Crate[T](Box[list[T]]):
+    label: T | None = None
+
+
+@dataclass
+class Connected:
+    peer: socket.socket
+
+
+@dataclass
+class Cached:
+    parts: list[Cached]
+    connection: Connected | None
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+
+@dataclass
+class Unresolved:
+    price: Fraction
+
+
+DAY = date(2020, 1, 2)
 
 
 @pytest.mark.parametrize(
     ("value", "target", "data"),
     [
+        ([7], list[OrderId], b"[7]"),
+        (Cancelled(1, "late"), Event | None, b'{"id":1,"reason":"late"}'),
+        ((DAY, DAY), Pair[date], b'["2020-01-02","2020-01-02"]'),
+        ({"a": {"b": DAY}}, Tree, b'{"a":{"b":"2020-01-02"}}'),
+        (Point(DAY), Point, b'["2020-01-02","s"]'),
+        ({"value": DAY, "added": 1}, Stamp[date], b'{"value":"2020-01-02","added":1}'),
+        (Box(Placed(1)), Box[Placed], b'{"item":{"id":1}}'),
+        (Shelf(Page(items=[DAY])), Shelf[date], b'{"page":{"items":["2020-01-02"]}}'),
+        (Crate([DAY], DAY), Crate[date], b'{"item":["2020-01-02"],"label":"2020-01-02"}'),
+        (frozendict({DAY: 1}), frozendict[date, int], b'{"2020-01-02":1}'),
+        ([Size.SMALL], Sequence[Annotated[Literal[Size.SMALL], []]], b'["s"]'),
         ([b"\xff"], list[bytes], b'["/w=="]'),
         (["text"], list[bytes | str], b'["text"]'),
         (timedelta(seconds=1.5), timedelta, b"1500000000"),
@@ -83,8 +156,33 @@ class Shipped:
     ],
 )
 def test_a_payload_arrives_as_it_was_sent(value: object, target: Any, data: bytes) -> None:
+    check_readable(target)
     assert Message(value).data == data
-    assert Payload(data, {}).json(target) == value
+    received = Payload(data, {}).json(target)
+    assert (received, type(received)) == (value, type(value))
+
+
+def test_a_named_tuple_is_also_read_from_an_object() -> None:
+    assert Payload(b'{"day":"2020-01-02"}', {}).json(Point) == Point(DAY)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "error"),
+    [
+        (Connected, r"Connected can't be read from JSON: \$.peer has the type socket"),
+        (Box[list[Connected]], r"\$.item\[\*\].peer has the type socket"),
+        (Callable[[], None] | complex, r"\$ has the type Callable"),
+        (Unresolved, "name 'Fraction' is not defined"),
+    ],
+)
+def test_an_annotation_that_no_json_fits_is_refused(annotation: Any, error: str) -> None:
+    with pytest.raises(TypeError, match=error):
+        check_readable(annotation)
+
+
+def test_a_part_that_a_payload_can_do_without_may_be_unreadable() -> None:
+    check_readable(Cached)
+    assert Payload(b'{"parts":[],"connection":null}', {}).json(Cached).parts == []
 
 
 def test_the_nil_slices_and_maps_of_go_are_empty() -> None:
@@ -129,6 +227,10 @@ def test_an_ambiguous_union_is_logged(caplog: pytest.LogCaptureFixture) -> None:
         (b"null", Line, "is None; expected Line"),
         (b"[1]", tuple[int, int], "expected tuple"),
         (b"1", str | None, "expected str"),
+        (b'{"item": [{"value": 1}]}', Box[list[Stamp[date]]], r"\$.item\[0\].value is 1; expected date"),
+        (b"{}", Stamp[int], r"\$.value is missing"),
+        (b"[]", Point, r"\$.day is missing"),
+        (b'["2020-01-02", "s", 3]', Point, "expected Point"),
     ],
 )
 def test_json_that_does_not_fit_names_the_field(data: bytes, target: Any, error: str) -> None:
@@ -175,6 +277,6 @@ def test_an_error_survives_pickling() -> None:
 
 
 def test_the_package_needs_no_optional_module_and_no_google_api() -> None:
-    blocked = ["grpc", "opentelemetry", "pydantic", "pytest", "google.api", "google.rpc"]
+    blocked = ["celery", "django", "grpc", "opentelemetry", "pydantic", "pytest", "google.api", "google.rpc"]
     program = f"import sys; sys.modules |= dict.fromkeys({blocked}); import quorate.v1.topic_pb2, quorate.testing"
     subprocess.run([sys.executable, "-c", program + "; quorate.Message(1)"], check=True)

@@ -1,9 +1,8 @@
-"""Converts payloads to bytes, and JSON to dataclasses and Pydantic models. Pydantic itself is never imported."""
+"""Converts payloads to bytes, and JSON to the types of annotations. Pydantic itself is never imported."""
 
 import dataclasses
 import enum
 import functools
-import sys
 import types
 import typing
 from collections import abc
@@ -18,19 +17,9 @@ lazy from uuid import UUID
 lazy from google.protobuf import json_format
 
 from ._errors import logger
+lazy from ._annotations import ARRAYS, OBJECTS, Field, fields_of, is_model, is_protobuf, members_of, resolve, unreadable
 
 _MICROSECOND = timedelta(microseconds=1)
-# Go writes an empty slice or map as null.
-_EMPTY: dict[Any, Any] = {
-    list: [],
-    tuple: [],
-    set: [],
-    frozenset: [],
-    abc.Sequence: [],
-    dict: {},
-    abc.Mapping: {},
-    bytes: "",
-}
 
 
 def to_bytes(data: object) -> bytes:
@@ -50,6 +39,8 @@ def _plain(value: Any) -> object:
         return value.isoformat()
     if isinstance(value, UUID | Decimal):
         return str(value)
+    if isinstance(value, abc.Mapping):
+        return dict(value)
     if isinstance(value, abc.Set):
         return list(value)
     # Bytes and durations have the forms of Go's encoding/json: base64 and nanoseconds.
@@ -57,15 +48,9 @@ def _plain(value: Any) -> object:
         return base64.b64encode(value).decode()
     if isinstance(value, timedelta):
         return value // _MICROSECOND * 1000
-    if _is_protobuf(type(value)):
+    if is_protobuf(type(value)):
         return json_format.MessageToDict(value)
     raise TypeError(f"a {type(value).__name__} can't be written as JSON")
-
-
-def _is_protobuf(kind: type) -> bool:
-    """A program that hasn't imported protobuf has none of its messages, and shouldn't wait for that import."""
-    module = sys.modules.get("google.protobuf.message")
-    return module is not None and issubclass(kind, module.Message)
 
 
 @functools.cache
@@ -94,97 +79,138 @@ def _with_plain_keys(value: object) -> object:
     return _with_plain_keys(_plain(value))
 
 
+def check_readable(annotation: Any) -> None:
+    """Raises `TypeError` if `from_json` can't build what this annotation describes."""
+    if problem := unreadable(annotation, "$", {}):
+        raise TypeError(f"{_name(annotation)} can't be read from JSON: {problem}")
+
+
 def from_json(data: bytes, target: Any = None) -> Any:
     value = json.loads(data)
     return value if target is None else _convert(value, target, "$")
 
 
-@functools.cache
-def _fields(target: Any) -> list[tuple[str, Any, bool]]:
-    """Returns the name and type of each argument of a dataclass, and whether it is required."""
-    hints, missing = typing.get_type_hints(target), dataclasses.MISSING
-    fields = [field for field in dataclasses.fields(target) if field.init]
-    return [(it.name, hints[it.name], it.default is missing and it.default_factory is missing) for it in fields]
-
-
-@functools.cache
-def _later_fields(target: Any) -> list[tuple[str, Any]]:
-    """Returns the name and type of each field of a dataclass that isn't an argument."""
-    hints = typing.get_type_hints(target)
-    return [(field.name, hints[field.name]) for field in dataclasses.fields(target) if not field.init]
+def _name(target: Any) -> str:
+    return target.__name__ if isinstance(target, type) else str(target)
 
 
 def _convert(value: Any, target: Any, path: str) -> Any:
-    if target in (Any, object) or isinstance(target, typing.TypeVar):
+    if type(value) is target:
         return value
-    if hasattr(target, "model_validate_json"):
-        # A strict model accepts dates and the like as text only from JSON.
-        return target.model_validate_json(json.dumps(value))
-    if isinstance(target, typing.NewType):
-        return _convert(value, target.__supertype__, path)
-    kind: Any = typing.get_origin(target) or target
-    arguments = typing.get_args(target)
+    kind, arguments = resolve(target)
+    if kind is Any:
+        return value
     if kind is typing.Union:
-        return _convert_union(value, target, path)
-    if type(value) is not kind and isinstance(kind, type) and _is_protobuf(kind):
+        return _convert_union(value, members_of(arguments), path)
+    if is_model(kind):
+        # A strict model accepts dates and the like as text only from JSON.
+        return kind.model_validate_json(json.dumps(value))
+    if is_protobuf(kind):
         try:
             return json_format.ParseDict(value, kind(), ignore_unknown_fields=True)
         except (json_format.ParseError, TypeError) as error:
             raise ValueError(f"{path} isn't a {kind.__name__}: {error}") from None
+
     if value is None:
-        value = _EMPTY.get(kind)
-    if kind is typing.Literal:
-        if value in arguments:
-            return value
-    elif isinstance(value, dict):
-        if (converted := _convert_object(value, kind, arguments, path)) is not None:
-            return converted
+        # Go writes an empty slice or map as null.
+        value = [] if kind in ARRAYS else {} if kind in OBJECTS else "" if kind is bytes else None
+    if isinstance(value, dict):
+        converted = _convert_object(value, kind, arguments, path)
     elif isinstance(value, list):
-        if kind is tuple and arguments and arguments[-1] is not Ellipsis:
-            if len(arguments) == len(value):
-                return tuple(_convert(it, arguments[i], f"{path}[{i}]") for i, it in enumerate(value))
-        elif kind in (list, tuple, set, frozenset, abc.Sequence):
-            items = [_convert(it, arguments[0] if arguments else Any, f"{path}[{i}]") for i, it in enumerate(value)]
-            return items if kind is abc.Sequence else kind(items)
-    elif type(value) is kind:
-        return value
+        converted = _convert_array(value, kind, arguments, path)
     else:
-        try:
-            if kind is float and type(value) is int:
-                return float(value)
-            if kind in (date, datetime) and isinstance(value, str):
-                return kind.fromisoformat(value)
-            if kind in (bytes, bytearray) and isinstance(value, str):
-                return kind(base64.b64decode(value, validate=True))
-            if kind is timedelta and type(value) is int:
-                return value // 1000 * _MICROSECOND
-            if kind in (UUID, Decimal):
-                return kind(str(value))
-            if isinstance(kind, enum.EnumType):
-                return kind(value)
-        except ValueError, ArithmeticError:
-            pass
-    raise ValueError(f"{path} is {value!r:.80}; expected {target.__name__ if target is kind else target}")
+        converted = _convert_scalar(value, kind, arguments)
+    if converted is NotImplemented:
+        raise ValueError(f"{path} is {value!r:.80}; expected {_name(target if arguments else kind)}")
+    return converted
 
 
-def _convert_union(value: Any, union: Any, path: str) -> Any:
-    """Takes the first member that fits. Among dataclasses and models, it takes the one that fits best."""
-    options = typing.get_args(union)
-    if value is None and types.NoneType in options:
+def _convert_scalar(value: Any, kind: Any, arguments: tuple[Any, ...]) -> Any:
+    """Like the functions for arrays and objects, it returns `NotImplemented` for a value of another type."""
+    if type(value) is kind:
+        return value
+    if kind is typing.Literal:
+        for choice in arguments:
+            if value == (choice.value if isinstance(choice, enum.Enum) else choice):
+                return choice
+    with suppress(ValueError, ArithmeticError):
+        if kind is float and type(value) is int:
+            return float(value)
+        if kind in (date, datetime) and isinstance(value, str):
+            return kind.fromisoformat(value)
+        if kind in (bytes, bytearray) and isinstance(value, str):
+            return kind(base64.b64decode(value, validate=True))
+        if kind is timedelta and type(value) is int:
+            return value // 1000 * _MICROSECOND
+        if kind in (UUID, Decimal):
+            return kind(str(value))
+        if isinstance(kind, enum.EnumType):
+            return kind(value)
+    return NotImplemented
+
+
+def _convert_array(value: list[Any], kind: Any, arguments: tuple[Any, ...], path: str) -> Any:
+    if kind is tuple and arguments and arguments[-1] is not Ellipsis:
+        if len(arguments) == len(value):
+            return tuple(_convert(item, arguments[index], f"{path}[{index}]") for index, item in enumerate(value))
+    elif kind in ARRAYS:
+        items = arguments[0] if arguments else Any
+        return ARRAYS[kind]([_convert(item, items, f"{path}[{index}]") for index, item in enumerate(value)])
+    elif isinstance(kind, type) and issubclass(kind, tuple):
+        fields = fields_of(kind, arguments)
+        if fields is not None and len(value) <= len(fields):
+            named = {field.name: item for field, item in zip(fields, value, strict=False)}
+            return _convert_record(named, kind, fields, path)
+    return NotImplemented
+
+
+def _convert_object(value: dict[str, Any], kind: Any, arguments: tuple[Any, ...], path: str) -> Any:
+    if kind in OBJECTS:
+        keys, items = arguments or (Any, Any)
+        pairs = {_convert_key(key, keys, path): _convert(item, items, f"{path}.{key}") for key, item in value.items()}
+        return OBJECTS[kind](pairs)
+    fields = fields_of(kind, arguments)
+    return NotImplemented if fields is None else _convert_record(value, kind, fields, path)
+
+
+def _convert_record(value: dict[str, Any], kind: Any, fields: list[Field], path: str) -> Any:
+    """Unknown fields are no error, so that a publisher can add some. Only a `TypedDict` keeps them."""
+    given = {}
+    for name, hint, is_required, is_argument in fields:
+        if is_argument and name in value:
+            given[name] = _convert(value[name], hint, f"{path}.{name}")
+        elif is_required:
+            raise ValueError(f"{path}.{name} is missing")
+    if typing.is_typeddict(kind):
+        return value | given
+
+    record = kind(**given)
+    for name, hint, _, is_argument in fields:
+        if not is_argument:
+            # A field that is missing or doesn't fit keeps the value that the class has given it.
+            with suppress(KeyError, ValueError, AttributeError):
+                if not _is_written_as(record, name, value[name]):
+                    object.__setattr__(record, name, _convert(value[name], hint, f"{path}.{name}"))
+    return record
+
+
+def _convert_union(value: Any, members: list[Any], path: str) -> Any:
+    """Takes the first member that fits. Among those with named fields, it takes the one that fits best."""
+    if value is None and types.NoneType in members:
         return None
-    if type(value) in options:
+    if type(value) in members:
         # Text that happens to be base64 stays text, and a number stays a number.
-        options = tuple(it for it in options if it not in (bytes, bytearray, timedelta))
+        members = [member for member in members if member not in (bytes, bytearray, timedelta)]
     errors = []
-    records: list[tuple[tuple[int, int], Any]] = []
-    for option in options:
-        names = _field_names(typing.get_origin(option) or option) if isinstance(value, dict) else None
+    records: list[tuple[tuple[int, int], Any, Any]] = []
+    for member in members:
+        names = _field_names(member) if isinstance(value, dict) else None
         try:
             if names is not None:
                 unknown, missing = len(value.keys() - names), len(names - value.keys())
-                records.append(((unknown, missing), _convert(value, option, path)))
+                records.append(((unknown, missing), member, _convert(value, member, path)))
             elif not records:
-                return _convert(value, option, path)
+                return _convert(value, member, path)
         except ValueError as error:
             errors.append(str(error))
         except Exception:
@@ -193,16 +219,21 @@ def _convert_union(value: Any, union: Any, path: str) -> Any:
                 raise
     if not records:
         raise ValueError("; ".join(errors))
-    records.sort(key=lambda it: it[0])
+    records.sort(key=lambda record: record[0])
     if len(records) > 1 and records[0][0] == records[1][0]:
-        _warn_of_ambiguity(type(records[0][1]).__name__, type(records[1][1]).__name__)
-    return records[0][1]
+        chosen, other = resolve(records[0][1])[0], resolve(records[1][1])[0]
+        # The members of `Box[int] | Box[float]` can't be given a field that tells them apart.
+        if chosen is not other:
+            _warn_of_ambiguity(chosen.__name__, other.__name__)
+    return records[0][2]
 
 
-def _field_names(kind: Any) -> set[str] | None:
-    if hasattr(kind, "model_fields"):
+def _field_names(member: Any) -> set[str] | None:
+    kind, arguments = resolve(member)
+    if is_model(kind):
         return {field.alias or name for name, field in kind.model_fields.items()}
-    return {field.name for field in dataclasses.fields(kind)} if dataclasses.is_dataclass(kind) else None
+    fields = fields_of(kind, arguments)
+    return None if fields is None else {field.name for field in fields}
 
 
 @functools.lru_cache(1_000)
@@ -226,25 +257,3 @@ def _is_written_as(record: object, name: str, value: object) -> bool:
         return bool(json.loads(to_json(getattr(record, name))) == value)
     except AttributeError, TypeError, ValueError:
         return False
-
-
-def _convert_object(value: dict[str, Any], kind: Any, arguments: tuple[Any, ...], path: str) -> Any:
-    if isinstance(kind, type) and dataclasses.is_dataclass(kind):
-        # Unknown fields are ignored, so that a publisher can add some.
-        fields = {}
-        for name, hint, required in _fields(kind):
-            if name in value:
-                fields[name] = _convert(value[name], hint, f"{path}.{name}")
-            elif required:
-                raise ValueError(f"{path}.{name} is missing")
-        result = kind(**fields)
-        for name, hint in _later_fields(kind):
-            # A field that is missing or doesn't fit keeps the value that the class has given it.
-            with suppress(KeyError, ValueError, AttributeError):
-                if not _is_written_as(result, name, value[name]):
-                    object.__setattr__(result, name, _convert(value[name], hint, f"{path}.{name}"))
-        return result
-    if kind in (dict, abc.Mapping):
-        keys, items = arguments or (Any, Any)
-        return {_convert_key(key, keys, path): _convert(item, items, f"{path}.{key}") for key, item in value.items()}
-    return value if typing.is_typeddict(kind) else None
