@@ -475,10 +475,13 @@ def test_a_web_server_publishes_and_stops(
     assert "Traceback" not in capfd.readouterr().err
 
 
-def test_gevent_is_refused_with_the_remedy(client: Client) -> None:
-    program = """
-        import gevent.monkey, quorate
-        gevent.monkey.patch_all(ssl=False)
+@pytest.mark.parametrize(
+    ("module", "patch"), [("gevent.monkey", "patch_all(ssl=False)"), ("eventlet", "monkey_patch(thread=True)")]
+)
+def test_green_threads_are_refused_with_the_remedy(module: str, patch: str) -> None:
+    program = f"""
+        import {module}, quorate
+        {module}.{patch}
         try:
             quorate.Client()
         except RuntimeError as error:

@@ -1,5 +1,6 @@
 """The asyncio client."""
 
+import math
 import os
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -14,7 +15,7 @@ from ._credentials import FilePath, Tls, check_files
 from ._envelope import Opener, Sealer, as_opener, as_sealer
 from ._errors import check_range
 from ._keyring import KeyService
-from ._message import MessageOptions, Payload, Start
+from ._message import MessageOptions, Payload, Seconds, Start
 from ._publisher import AsyncPublisher, Published
 from ._retry import Exponential, Retry
 lazy from ._admin import AsyncSubscriptions, AsyncTopics
@@ -31,6 +32,7 @@ lazy from ._subscriber import AsyncSubscriber
 lazy from ._transaction import AsyncTransaction
 
 _DEFAULT_RETRY = Exponential(0.1, 60)
+_BUS_RETRY = Exponential(1, 600)
 _READING_RPCS = ("Get", "List", "Test", "Plan", "Snapshot", "ReadStream", "WhoAmI", "Trace", "Decode", "Diagnose")
 
 
@@ -66,7 +68,7 @@ class AsyncClient:
         timeout: float | None = None,
         consumer_name: str | None = None,
     ) -> None:
-        _process.refuse_gevent()
+        _process.refuse_green_threads()
         if key is not None and key_file is not None:
             raise ValueError("give key or key_file, not both")
         if servers is None:
@@ -279,27 +281,27 @@ class AsyncClient:
         *,
         concurrency: int = 8,
         attempts: int = 5,
-        retry: Retry = _DEFAULT_RETRY,
+        retry: Retry = _BUS_RETRY,
         partitions: int = 1,
         shutdown_timeout: float = 30,
-        start_timeout: float = 0,
-        ordered_tasks: Iterable[str] = (),
+        start_timeout: float = math.inf,
+        result_retention: Seconds | None = None,
     ) -> AsyncBus:
-        """Returns a bus, which creates its topics and subscriptions when needed. Existing ones stay as they are.
+        """Returns a bus, without a call. The broker creates its topics and subscriptions when they are first used.
 
         Args:
             name: The same for all services of a system.
             service: The same for all instances of a service, which share its events.
             concurrency: The most calls of each handler at a time.
             attempts: After so many failures, an event or a task moves to the topic `NAME.failed`.
-            retry: The pauses between these attempts.
+            retry: The backoff between these attempts.
             partitions: The partitions of each topic.
             shutdown_timeout: How long closing waits for running handlers.
-            start_timeout: How long `start` and `run` try again during an outage, such as `math.inf`. Handlers that have
-                started wait out any outage.
-            ordered_tasks: The names of tasks that run in order for each `key`. Give them to senders and workers alike.
+            start_timeout: Limits how long `start` and `run` try again during an outage. Handlers that have started wait
+                out any outage.
+            result_retention: How long the results of tasks are kept, if this bus creates their store. By default a day.
         """
-        settings = (concurrency, attempts, retry, partitions, shutdown_timeout, start_timeout, ordered_tasks)
+        settings = (concurrency, attempts, retry, partitions, shutdown_timeout, start_timeout, result_retention)
         return self._adopt(AsyncBus(self, name, service, *settings))
 
     async def call[M: ProtobufMessage](

@@ -24,14 +24,18 @@ class Child(Protocol):
 children: weakref.WeakKeyDictionary[Child, _core.Client] = weakref.WeakKeyDictionary()
 
 
-def refuse_gevent() -> None:
+def refuse_green_threads() -> None:
     """A call would block all greenlets, including those that run the handlers it waits for."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey and monkey.is_module_patched("threading"):
-        raise RuntimeError(
-            "quorate doesn't work with gevent's monkey patching; use threads (gunicorn --worker-class gthread), "
-            "asyncio, or the HTTP API"
-        )
+    if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
+        library = "gevent"
+    elif (patcher := sys.modules.get("eventlet.patcher")) and patcher.is_monkey_patched("thread"):
+        library = "eventlet"
+    else:
+        return
+    raise RuntimeError(
+        f"quorate doesn't work with {library}'s monkey patching; use threads (gunicorn --worker-class gthread), "
+        "asyncio, or the HTTP API"
+    )
 
 
 def stopped_consumers(candidates: list[Child]) -> list[Child]:
