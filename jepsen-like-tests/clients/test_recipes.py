@@ -49,6 +49,16 @@ export async function resize(name) {
 }
 """
 
+WELCOME = """
+import mail
+
+app.conf.worker_enable_remote_control = False
+
+@app.task(autoretry_for=[OSError], retry_backoff=True)
+def welcome(address):
+    mail.send(address)
+"""
+
 # The first attempt for `flaky` fails, and the first for `stuck` never ends.
 MAIL = """
 import pathlib, threading
@@ -192,11 +202,14 @@ def test_node_retries_dead_letters_redrives_and_outlasts_a_node(user: User) -> N
 
 def test_celery_retries_a_task_and_repeats_that_of_a_killed_worker(user: User) -> None:
     # The shortest ack deadline saves 20 s.
-    user.write("tasks.py", block("# tasks.py").replace('"ack_deadline_seconds": 30', '"ack_deadline_seconds": 10'))
+    app = block("WaitingPublisher", "celery-and-django.md")
+    user.write("tasks.py", app.replace('"ack_deadline_seconds": 30', '"ack_deadline_seconds": 10') + WELCOME)
     user.write("mail.py", MAIL)
     user.write("sent", "")
     user.start_gateway()
-    export, submit, work = block("celery --app").splitlines()
+    export = f"export PUBSUB_EMULATOR_HOST={user.gateway}"
+    submit = """python -c 'import tasks; tasks.welcome.delay("ann@example.com")'"""
+    work = "celery --app tasks worker --concurrency 2 --without-gossip --without-heartbeat --without-mingle"
 
     def sent() -> set[str]:
         return set((user.directory / "sent").read_text().split())
