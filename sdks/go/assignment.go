@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -21,8 +22,11 @@ type assignment struct {
 	topic  topicRef
 	// serve runs a stream until it fails or ctx ends. After nil, its unfinished partitions get a new stream at once.
 	serve func(ctx context.Context, s *assignedStream) *Error
-	// mayMove, if set, is asked before a forwarded stream is closed in favour of a direct one.
+	// mayMove is set with leaderMoved. It is asked before a forwarded stream is closed in favour of a direct one.
 	mayMove func(s *assignedStream) bool
+	// leaderMoved, if set, is called when a partition leaves a stream for its new leader. The next stream then opens
+	// at once. Otherwise it opens when the old one has ended, so that no two streams serve a partition.
+	leaderMoved func(s *assignedStream, index uint32)
 	// replicaFor, if set, returns the node that serves a partition in place of its leader, or nil.
 	replicaFor func(index uint32) *node
 	// addsPartitions includes the partitions that the topic gets later.
@@ -30,10 +34,11 @@ type assignment struct {
 	// waitsOutOutages ignores the leader timeout.
 	waitsOutOutages bool
 
+	activeStreams atomic.Int64 // The streams that serve a partition.
+
 	mu         sync.Mutex
 	wake       signal
 	partitions map[uint32]*partitionState
-	streams    map[*assignedStream]struct{}
 	fatal      *Error
 	outage     outageLog
 }
@@ -52,14 +57,13 @@ type assignedStream struct {
 	assignment *assignment
 	route      route
 	partitions []uint32 // The partitions that it was opened for.
-	siblings   int      // The number of streams at that time, including this one.
 	openedAt   time.Time
 	cancel     context.CancelFunc
 }
 
 // run returns nil once all partitions are finished or ctx has ended. All streams have ended when it returns.
 func (a *assignment) run(ctx context.Context, partitions []uint32) *Error {
-	a.wake, a.partitions, a.streams = newSignal(), map[uint32]*partitionState{}, map[*assignedStream]struct{}{}
+	a.wake, a.partitions = newSignal(), map[uint32]*partitionState{}
 	for _, index := range partitions {
 		a.partitions[index] = &partitionState{}
 	}
@@ -102,7 +106,7 @@ func (a *assignment) assign(ctx context.Context, streams *sync.WaitGroup) (wakeA
 	}
 	wakeAt, isFinished = now.Add(time.Second), true
 	due := map[route][]uint32{}
-	served, moved := map[*assignedStream]int{}, map[*assignedStream]int{}
+	serving, left := map[*assignedStream]bool{}, map[*assignedStream]bool{}
 	for index, p := range a.partitions {
 		if p.isFinished {
 			continue
@@ -117,14 +121,12 @@ func (a *assignment) assign(ctx context.Context, streams *sync.WaitGroup) (wakeA
 				best, isConnected = replicaRoute(n), true
 			}
 		}
+		if s := p.stream; s != nil && best != s.route && s.giveUp(index, best) {
+			left[s] = true
+		}
 		switch {
-		case p.stream != nil && best != p.stream.route && (best.local || p.stream.route.local):
-			p.stream.cancel()
 		case p.stream != nil:
-			served[p.stream]++
-			if best.direct && best != p.stream.route {
-				moved[p.stream]++
-			}
+			serving[p.stream] = true
 		case p.lastError != nil && !a.waitsOutOutages && now.Sub(p.failingSince) > a.client.leaderTimeout:
 			a.fatal = p.lastError
 		case now.Before(p.retryAt):
@@ -138,18 +140,16 @@ func (a *assignment) assign(ctx context.Context, streams *sync.WaitGroup) (wakeA
 	if a.fatal != nil {
 		return wakeAt, false
 	}
-	for s, count := range moved {
-		// A former leader ends the stream itself, unless it hangs.
-		if s.route.direct && count == served[s] || !s.route.direct && (a.mayMove == nil || a.mayMove(s)) {
+	for s := range left {
+		if !serving[s] {
 			s.cancel()
 		}
 	}
-	siblings := len(a.streams) + len(due)
+	a.activeStreams.Store(int64(len(serving) + len(due)))
 	for to, partitions := range due {
 		slices.Sort(partitions)
 		ctx, cancel := context.WithCancel(ctx)
-		s := &assignedStream{a, to, partitions, siblings, now, cancel}
-		a.streams[s] = struct{}{}
+		s := &assignedStream{a, to, partitions, now, cancel}
 		for _, index := range partitions {
 			a.partitions[index].stream = s
 		}
@@ -163,6 +163,30 @@ func (a *assignment) assign(ctx context.Context, streams *sync.WaitGroup) (wakeA
 		})
 	}
 	return wakeAt, isFinished
+}
+
+func (a *assignment) streamCount() int { return max(int(a.activeStreams.Load()), 1) }
+
+// giveUp moves a partition towards a better route, and reports whether it has already left this stream. A former
+// leader would end the stream itself, but it may hang.
+func (s *assignedStream) giveUp(index uint32, best route) bool {
+	a := s.assignment
+	hasHungProxy := !s.route.direct && best.node != nil && s.route.node.isSilent.Load()
+	switch {
+	case !best.direct && !best.local && !s.route.local && !hasHungProxy:
+		return false
+	case a.leaderMoved == nil:
+		s.cancel()
+		return false
+	case s.route.direct || hasHungProxy:
+		a.leaderMoved(s, index)
+	case a.mayMove(s):
+		s.cancel()
+	default:
+		return false
+	}
+	s.release(index, nil, false)
+	return true
 }
 
 func (p *partitionState) fail(err *Error) {
@@ -182,7 +206,6 @@ func (s *assignedStream) ended(err *Error) {
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	delete(a.streams, s)
 	for _, index := range s.partitions {
 		s.release(index, err, named < 0 || named == int(index))
 	}

@@ -68,9 +68,6 @@ func TestAHandlerSeesThePlannedTimeOfItsTask(t *testing.T) {
 
 	f.ok(b.SubmitTask(f.ctx, "report", "sales"))
 	f.equal(next(f, calls), call{})
-	noTime := func(m *quorate.Message) { m.Attributes[quorate.PlannedTimeAttribute] = "tonight" }
-	f.ok(b.SubmitTask(f.ctx, "report", "sales", noTime))
-	f.equal(next(f, calls), call{attribute: "tonight"})
 
 	_, ok := bus.PlannedTime(f.ctx)
 	f.equal(ok, false)
@@ -91,7 +88,7 @@ func TestAWrongScheduleOfATaskIsRefused(t *testing.T) {
 
 func TestATaskIsCancelledUntilAWorkerHasIt(t *testing.T) {
 	f := setUp(t)
-	b, started := f.openBus("worker", bus.WithOrderedTasks("mail")), make(chan string, 10)
+	b, started := f.openBus("worker"), make(chan string, 10)
 	wait, open := f.gate()
 	defer open()
 	f.ok(bus.RegisterTaskHandler(b, "mail", func(_ context.Context, to string) error {

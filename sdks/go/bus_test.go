@@ -13,8 +13,9 @@ import (
 )
 
 func (f *fixture) openBus(service string, options ...bus.Option) *bus.Bus {
-	for _, topic := range []string{".events", ".tasks"} {
-		f.ok(f.client.EnsureTopic(f.ctx, f.name+topic, quorate.WithReplicas(1)))
+	f.ok(f.client.EnsureTopic(f.ctx, f.name+".events", quorate.WithReplicas(1)))
+	if _, err := f.client.Topic(f.ctx, f.name+".tasks"); err != nil {
+		f.ok(f.client.EnsureTopic(f.ctx, f.name+".tasks", quorate.WithReplicas(1), quorate.WithQueue(true)))
 	}
 	f.ok(f.client.EnsureTopic(f.ctx, f.name+".sagas", quorate.WithReplicas(1), quorate.Keyed()))
 	b := must(bus.Open(f.ctx, f.client, f.name, service, options...))
@@ -58,11 +59,13 @@ func TestBusRequestsAndEvents(t *testing.T) {
 	f.fails(billing.PublishEvent(f.ctx, "placed", "late"), quorate.ErrClientClosed)
 }
 
-func TestAnEventIsStoredOnceForItsIDAndKey(t *testing.T) {
+func TestAnEventIsStoredOnceForItsNameIDAndKey(t *testing.T) {
 	f := setUp(t)
 	b := f.openBus("till")
 	f.ok(b.PublishEventWith(f.ctx, "placed", "first", bus.EventOptions{Key: "ann", DeduplicationID: "1"}))
-	f.ok(b.PublishEventWith(f.ctx, "placed", "repeated", bus.EventOptions{Key: "ann", DeduplicationID: "1"}))
+	again := must(b.Publish(f.ctx, "placed", "again", bus.EventOptions{Key: "ann", DeduplicationID: "1"}))
+	f.equal(again.Duplicate, true)
+	f.ok(b.PublishEventWith(f.ctx, "paid", "other name", bus.EventOptions{Key: "ann", DeduplicationID: "1"}))
 	f.ok(b.PublishEventWith(f.ctx, "placed", "other key", bus.EventOptions{Key: "bob", DeduplicationID: "1"}))
 	f.ok(b.PublishEvent(f.ctx, "placed", "plain"))
 
@@ -70,7 +73,7 @@ func TestAnEventIsStoredOnceForItsIDAndKey(t *testing.T) {
 	for _, event := range f.read(f.name + ".events") {
 		stored = append(stored, event.OrderingKey+":"+string(event.Data))
 	}
-	f.equal(stored, []string{`ann:"first"`, `bob:"other key"`, `:"plain"`})
+	f.equal(stored, []string{`ann:"first"`, `ann:"other name"`, `bob:"other key"`, `:"plain"`})
 }
 
 func TestBusTasks(t *testing.T) {
@@ -108,8 +111,9 @@ func TestBusRecreatesADeletedTopic(t *testing.T) {
 	}
 }
 
-func TestATaskIsDeliveredAfterItsSubscriptionWasDeleted(t *testing.T) {
+func TestATaskIsDeliveredAfterItsSubscriptionWasDeletedOutsideAQueue(t *testing.T) {
 	f := setUp(t)
+	f.ok(f.client.EnsureTopic(f.ctx, f.name+".tasks", quorate.WithReplicas(1)))
 	sender, done := f.openBus("sender"), make(chan string, 10)
 	work := func() *bus.Bus {
 		worker := f.openBus("worker", bus.WithConcurrency(1))
@@ -130,7 +134,7 @@ func TestATaskIsDeliveredAfterItsSubscriptionWasDeleted(t *testing.T) {
 
 func TestATaskHasAnIDAKeyAndAnExpiry(t *testing.T) {
 	f := setUp(t)
-	b, handled := f.openBus("worker", bus.WithOrderedTasks("mail")), make(chan *quorate.Delivery, 10)
+	b, handled := f.openBus("worker"), make(chan *quorate.Delivery, 10)
 	options := []bus.TaskOption{bus.WithDeduplicationID("once"), bus.WithKey("ann"), bus.WithExpiry(time.Hour)}
 	id := must(b.Submit(f.ctx, "mail", "a", options...))
 	f.equal(must(b.Submit(f.ctx, "mail", "a", options...)), id)
@@ -182,26 +186,15 @@ func TestAHandlersOwnSettingsReplaceThoseOfTheSender(t *testing.T) {
 	f.equal(must(b.ExecuteSaga(f.ctx, saga, "o", "tea")).Failure.Error, "context deadline exceeded")
 }
 
-func TestConcurrentSubmissionsShareTheirChecks(t *testing.T) {
-	const tasks = 200
-	var checks, started atomic.Int64
+func TestConcurrentSubmissionsJoinOnce(t *testing.T) {
+	var joins atomic.Int64
 	f := setUp(t, beforeCalls(func(request any) {
-		if _, ok := request.(*pb.GetSubscriptionRequest); ok && started.Load() > 0 {
-			for checks.Add(1); started.Load() < tasks; {
-				time.Sleep(time.Millisecond)
-			}
+		if _, ok := request.(*pb.JoinBusRequest); ok {
+			joins.Add(1)
 		}
 	}))
-	b, results := f.openBus("sender"), make(chan error, tasks)
-	f.ok(b.SubmitTask(f.ctx, "mail", "a"))
-	for range tasks {
-		go func() {
-			started.Add(1)
-			results <- b.SubmitTask(f.ctx, "mail", "a")
-		}()
-	}
-	for range tasks {
-		f.ok(next(f, results))
-	}
-	f.equal(checks.Load() < tasks/2, true)
+	b := f.openBus("sender")
+	f.equal(joins.Load(), int64(0))
+	f.equal(countFailures(200, func(int) error { return b.SubmitTask(f.ctx, "mail", "a") }), 0)
+	f.equal(joins.Load(), int64(1))
 }

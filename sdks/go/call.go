@@ -22,7 +22,8 @@ import (
 // attemptTimeout limits one attempt of an idempotent call, after which another node is asked.
 const attemptTimeout = 5 * time.Second
 
-var readOnlyMethod = regexp.MustCompile(`^(Get|List|Test|Plan|Snapshot|ReadStream|WhoAmI|Trace|Decode|Diagnose)`)
+var idempotentMethod = regexp.MustCompile(
+	`^(Get|List|Test|Plan|Snapshot|ReadStream|WhoAmI|Trace|Decode|Diagnose|JoinBus|PollSagaSteps)`)
 
 // Conn returns a connection for the generated clients in package quoratev1, for calls that have no method here:
 //
@@ -46,7 +47,7 @@ func (r retryingConn) Invoke(ctx context.Context, method string, in, out any, op
 	ctx, cancel := withTimeout(ctx, max(c.requestTimeout, c.requestTimeout+r.wait)) // The sum can overflow.
 	defer cancel()
 	in, hasID := withRequestID(in)
-	isIdempotent := r.isIdempotent || hasID || readOnlyMethod.MatchString(path.Base(method))
+	isIdempotent := r.isIdempotent || hasID || idempotentMethod.MatchString(path.Base(method))
 	var (
 		pauses backoff
 		last   *Error
@@ -60,7 +61,9 @@ func (r retryingConn) Invoke(ctx context.Context, method string, in, out any, op
 		target, to.direct = nil, false
 		attempt, cancel := ctx, func() {}
 		if isIdempotent {
-			attempt, cancel = context.WithTimeout(ctx, attemptTimeout+r.wait)
+			limited, stopTimer := context.WithTimeout(ctx, attemptTimeout+r.wait)
+			watched, stopWatching := c.router.whileAnswering(limited, to.node)
+			attempt, cancel = watched, func() { stopWatching(); stopTimer() }
 		}
 		err = c.invoke(attempt, to, method, in, out, options...)
 		cancel()

@@ -10,12 +10,12 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"errors"
 	"log/slog"
 	"net"
 	"os"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -28,7 +28,7 @@ type Client struct {
 	clientSettings
 	router     *router
 	waits      *waits
-	unresolved atomic.Int64 // The publishers' messages without an outcome.
+	publishers sync.Map // Its keys are the open publishers.
 	// doubtfulStates holds the types for which a skipped snapshot has been logged.
 	doubtfulStates sync.Map
 	// ctx ends when the client is closed.
@@ -50,8 +50,9 @@ type clientSettings struct {
 	startSpan      func(context.Context, Span) (context.Context, func(error))
 	dialOptions    []grpc.DialOption
 
-	waitsForCluster bool
-	consumerName    string
+	waitsForCluster  bool
+	hasLeaderTimeout bool
+	consumerName     string
 }
 
 // Option configures a [Client].
@@ -95,14 +96,14 @@ func WithRequestTimeout(timeout time.Duration) Option {
 }
 
 // WithLeaderTimeout sets how long a partition may have no reachable leader before its consumers, readers and watches
-// fail. The default is 60 s.
+// fail. By default, readers and watches wait for 60 s. Consumers and repliers wait without a limit, at their start too.
 func WithLeaderTimeout(timeout time.Duration) Option {
-	return func(s *clientSettings) { s.leaderTimeout = timeout }
+	return func(s *clientSettings) { s.leaderTimeout, s.hasLeaderTimeout = timeout, true }
 }
 
-// WithLogger sets the logger for handler panics (level Error); failed attempts, lost leases, outages, abandoned
-// messages, skipped snapshots, ignored topic options and unusable TLS files (Warn); and retries (Debug). The default is
-// [slog.Default].
+// WithLogger sets the logger for handler panics and final failures (level Error); other failed attempts, lost leases,
+// outages, abandoned messages, skipped snapshots, ignored topic options and unusable TLS files (Warn); and retries
+// (Debug). The default is [slog.Default].
 func WithLogger(logger *slog.Logger) Option {
 	return func(s *clientSettings) { s.logger = cmp.Or(logger, slog.Default()) }
 }
@@ -114,6 +115,9 @@ func WithDialOptions(options ...grpc.DialOption) Option {
 
 // Connect connects to a cluster. servers lists one or more nodes as host:port, separated by commas; one reachable node
 // is enough. ctx limits only the connecting.
+//
+// If no node is reachable, Connect logs a warning, and returns a client that connects when one is. So a worker can
+// start during an outage, while other calls fail with [ErrUnreachable]. See also [WaitForCluster].
 func Connect(ctx context.Context, servers string, options ...Option) (*Client, error) {
 	c := &Client{waits: newWaits(), clientSettings: clientSettings{
 		requestTimeout: 30 * time.Second,
@@ -160,8 +164,10 @@ func Connect(ctx context.Context, servers string, options ...Option) (*Client, e
 	}
 	if c.waitsForCluster {
 		err = c.RetryDuringOutage(ctx, start)
-	} else {
-		err = start()
+	} else if err = start(); isOutage(err) && ctx.Err() == nil {
+		c.logger.Warn("quorate: connecting in the background", "error", err)
+		c.router.startWatchers()
+		err = nil
 	}
 	if err != nil {
 		c.Close()
@@ -197,15 +203,17 @@ func ConnectFromEnv(ctx context.Context, options ...Option) (*Client, error) {
 	return Connect(ctx, cmp.Or(os.Getenv("QUORATE_SERVER"), "127.0.0.1:50051"), append(all, options...)...)
 }
 
-// Close closes the connections. Unfinished calls fail with [ErrClientClosed], so close publishers and stop consumers
-// first. It always returns nil.
+// Close sends what the publishers have buffered, which their delivery timeouts limit, and closes the connections. It
+// returns an error if a message from [Publisher.Send] has failed, and neither its receipt nor its publisher has
+// reported that. Other unfinished calls fail with [ErrClientClosed], so stop consumers first.
 func (c *Client) Close() error {
-	if count := c.unresolved.Load(); count > 0 && c.ctx.Err() == nil {
-		c.logger.Warn("quorate: the client is closed with messages that may not be stored", "messages", count)
+	var failures []error
+	for publisher := range c.publishers.Range {
+		failures = append(failures, publisher.(*Publisher).closeWithClient())
 	}
 	c.cancel()
 	c.router.close()
-	return nil
+	return errors.Join(failures...)
 }
 
 // Logger returns the logger of [WithLogger].

@@ -92,8 +92,9 @@ func TestConnectExplainsItsFailures(t *testing.T) {
 	f.fails(errorOf(quorate.Connect(f.ctx, cluster.Servers, quorate.WithCAFile(noFile))), quorate.ErrInvalidSetting)
 	noKey := errorOf(quorate.Connect(f.ctx, cluster.Servers, quorate.WithKeyFile(noFile)))
 	f.equal(errors.Is(noKey, os.ErrNotExist), true)
-	err := f.fails(errorOf(quorate.Connect(f.ctx, cluster.Servers, nowhere)), quorate.ErrUnreachable)
-	f.equal(strings.Contains(err.Message, "blocked by the test"), true)
+	var log logRecorder
+	f.fails(errorOf(cluster.Connect(t, nowhere, log.option()).Topics(f.ctx)), quorate.ErrUnreachable)
+	f.equal(strings.Contains(log.String(), "blocked by the test"), true)
 }
 
 func TestOneReachableNodeIsEnough(t *testing.T) {

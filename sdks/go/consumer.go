@@ -19,6 +19,9 @@ const (
 	retryPauseMax       = 12 * time.Hour
 )
 
+// UnlimitedAttempts is the [Delivery.AttemptsLeft] of a subscription without a dead-letter topic.
+const UnlimitedAttempts = -1
+
 // Delivery is a message that a subscription has delivered to a handler.
 type Delivery struct {
 	ReceivedMessage
@@ -26,9 +29,13 @@ type Delivery struct {
 	Attempt int
 	// LastError is the error of the previous attempt, if it reported one.
 	LastError string
+	// AttemptsLeft is how many attempts may follow this one, or [UnlimitedAttempts]. At 0, a failure makes the message
+	// a dead letter.
+	AttemptsLeft int
 
 	subscription string
 	ackID        batch.AckID
+	runsAlone    bool        // The broker suspects the message of crashing a consumer.
 	run          *handlerRun // Nil unless a handler has the delivery.
 }
 
@@ -37,7 +44,14 @@ func delivered(wire *pb.Delivery, subscription string) (*Delivery, *Error) {
 	if !ok {
 		return nil, newError(ErrInternal, "the ack id %q has an unknown format", wire.GetAckId())
 	}
-	return &Delivery{received(wire.Message), int(wire.DeliveryAttempt), wire.LastError, subscription, id, nil}, nil
+	d := &Delivery{
+		ReceivedMessage: received(wire.Message), Attempt: int(wire.DeliveryAttempt), LastError: wire.LastError,
+		AttemptsLeft: UnlimitedAttempts, subscription: subscription, ackID: id, runsAlone: wire.RunAlone,
+	}
+	if wire.AttemptsLeft != nil {
+		d.AttemptsLeft = int(*wire.AttemptsLeft)
+	}
+	return d, nil
 }
 
 // Handler processes a delivery. Returning nil acknowledges the message. An error or a panic counts as a failed attempt,
@@ -67,9 +81,10 @@ type deadLetter struct{ error }
 func (d *deadLetter) Unwrap() error { return d.error }
 
 // Consume calls the handler for each message of a subscription, concurrently, until ctx ends. It extends the leases of
-// its messages, and follows failovers. A message is handled at least once. In an ordered subscription, it handles one
-// message of a key at a time, and the next only after the previous one succeeded. A message that is redelivered
-// while its handler runs, as after a leader's crash, gets that handler's result instead of a second call.
+// its messages, follows failovers, and waits out outages. A message is handled at least once. Unless the subscription
+// is [Unordered], it handles one message of a key at a time, and the next only after the previous one succeeded. A
+// message that is redelivered while its handler runs, as after a leader's crash, gets that handler's result instead of
+// a second call.
 //
 // When ctx ends, prefetched messages go to other consumers without counting as an attempt. Running handlers keep their
 // contexts until the shutdown timeout. Consume returns nil once they have finished and their acks are confirmed.
@@ -105,19 +120,23 @@ func (c *Client) Consume(ctx context.Context, subscription string, handler Handl
 		subscription:    subscription,
 		handler:         handler,
 		progress:        newSignal(),
+		window:          newPrefetchWindow(settings),
+		awakeAt:         time.Now(),
 		jobs:            make(chan *handlerRun),
 		streams:         map[*assignedStream]*subscribeStream{},
 		running:         map[messageRef]*handlerRun{},
 		busyKeys:        map[keyRef][]*lease{},
 	}
 	k.applySettings(found)
-	streams := &assignment{client: c, topic: topic, serve: k.serve, mayMove: k.closeIfIdle, addsPartitions: true}
-	streams.waitsOutOutages = settings.waitsOutOutages
+	k.assignment = &assignment{
+		client: c, topic: topic, serve: k.serve, mayMove: k.closeIfIdle, leaderMoved: k.leaderMoved,
+		addsPartitions: true, waitsOutOutages: c.waitsOutOutages(settings),
+	}
 	var failure *Error
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
-		failure = streams.run(lifetime, nil)
+		failure = k.assignment.run(lifetime, nil)
 	}()
 	go k.keepLeases()
 	go k.followSettings()
@@ -150,6 +169,7 @@ type consumer struct {
 	stop         context.Context // Ends when the shutdown should begin.
 	subscription string
 	handler      Handler
+	assignment   *assignment
 	progress     signal           // Raised when a handler or a settlement has finished.
 	jobs         chan *handlerRun // Idle goroutines receive from it.
 
@@ -157,7 +177,8 @@ type consumer struct {
 	crashGuard
 	keptLeases
 	ackDeadline time.Duration
-	attemptsMax int // 0 without a dead-letter policy.
+	window      prefetchWindow
+	awakeAt     time.Time // When the process was last seen running.
 	isStopping  bool
 	streams     map[*assignedStream]*subscribeStream
 	prefetched  []*lease
@@ -186,14 +207,17 @@ type lease struct {
 	chain     *keyChain // Nil unless the subscription is ordered.
 	arrivedAt time.Time
 	extendAt  time.Time
+	expiresAt time.Time // The lease lasts at least until then.
 	attempt   int
 	sent      pb.Action  // The ack or nack that was sent, if any.
 	nack      *pb.Nack   // The nack that was sent, without its ack id.
 	run       handlerRun // Used if this delivery starts a handler. It saves an allocation.
 
-	extensionsSent, extensionsAnswered uint32
-	announcement                       uint32 // The extension whose response launches the handler, or 0.
-	isLost, isLossReported, runsAlone  bool
+	unansweredExtensions []time.Time // For each, the expiresAt that its confirmation gives.
+	extensionsAnswered   int
+	announcement         int // The extension whose response launches the handler, or 0.
+
+	isLastAttempt, isLost, isLossReported, runsAlone bool
 }
 
 // isValid reports whether the delivery is still worth handling. Otherwise the broker will deliver it again.
@@ -202,6 +226,10 @@ func (l *lease) isValid() bool {
 	isLeased := s.isOpen && !s.endedPartitions[l.key.partition] || l.isKept()
 	return !l.isLost && isLeased && (l.chain == nil || l.number < l.chain.end)
 }
+
+// isStartable also requires that the lease hasn't run out. A process that was frozen hears of that only later, and
+// another consumer may have the message's key by now.
+func (l *lease) isStartable() bool { return l.isValid() && time.Now().Before(l.expiresAt) }
 
 // dispatch starts handlers for prefetched deliveries. The caller holds mu, as for all methods below but shutDown.
 func (k *consumer) dispatch() {
@@ -214,13 +242,13 @@ func (k *consumer) dispatch() {
 		l.stream.take(l)
 		queue, isBusy := k.busyKeys[l.key]
 		switch r := k.running[l.message()]; {
-		case k.isStopping || !l.isValid():
+		case k.isStopping || !l.isStartable():
 			k.release(l)
 		case r != nil && (!isBusy || !r.canceledAt.IsZero()):
 			k.adopt(r, l)
 		case !isBusy:
 			k.start(l)
-		case len(queue) == 0 || k.waiting < k.prefetchMessages/2:
+		case len(queue) == 0 || k.waiting < k.window.size/2:
 			k.busyKeys[l.key] = append(queue, l)
 			k.waiting++
 		default:
@@ -264,7 +292,7 @@ func (k *consumer) freeKey(r *handlerRun) {
 	for queue := k.busyKeys[key]; len(queue) > 0; queue = queue[1:] {
 		k.waiting--
 		next := queue[0]
-		if next.isValid() && k.stop.Err() == nil && k.mayStart(next) && k.running[next.message()] == nil {
+		if next.isStartable() && k.stop.Err() == nil && k.mayStart(next) && k.running[next.message()] == nil {
 			k.busyKeys[key] = queue[1:]
 			k.start(next)
 			return

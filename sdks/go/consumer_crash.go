@@ -20,18 +20,14 @@ type crashGuard struct {
 
 // classify notes what an arriving delivery says about crashes.
 func (k *consumer) classify(l *lease) {
-	if l.attempt <= 1 {
-		return
-	}
-	// A crash leaves no error text.
-	mayHaveCrashed := l.delivery.LastError == ""
+	mayHaveCrashed := l.delivery.runsAlone
 	if mayHaveCrashed {
 		// The cause is among the messages that the crashed worker had prefetched.
-		k.announcementsLeft = len(k.prefetched) + k.prefetchMessages
+		k.announcementsLeft = len(k.prefetched) + k.window.most
 	}
 	// A last retry runs alone only on request, because handlers may wait for each other.
-	isAtRisk := mayHaveCrashed || k.isolatesLastRetries && l.attempt >= k.attemptsMax
-	l.runsAlone = k.isolationTimeout > 0 && k.attemptsMax > 0 && isAtRisk
+	isAtRisk := mayHaveCrashed || k.isolatesLastRetries && l.attempt > 1 && l.isLastAttempt
+	l.runsAlone = k.isolationTimeout > 0 && isAtRisk
 }
 
 // isolationAllows reports whether a delivery may start beside the running handlers.
@@ -69,7 +65,7 @@ func (k *consumer) announce(r *handlerRun) bool {
 		s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_Credit{Credit: &pb.Credit{Taken: taken}}})
 	}
 	k.sendExtension(s, []*lease{l}, r.startedAt)
-	l.announcement, s.isUrgent = l.extensionsSent, true
+	l.announcement, s.isUrgent = l.extensionsAnswered+len(l.unansweredExtensions), true
 	return true
 }
 
@@ -77,7 +73,7 @@ func (k *consumer) announce(r *handlerRun) bool {
 func (k *consumer) announced(l *lease) {
 	r := k.running[l.message()]
 	l.announcement = 0
-	if r.lease == l && l.isValid() && !k.isStopping && k.stop.Err() == nil {
+	if r.lease == l && l.isStartable() && !k.isStopping && k.stop.Err() == nil {
 		r.startedAt = time.Now()
 		k.launch(r)
 		return

@@ -29,6 +29,10 @@ func (l *lease) isKept() bool { return l.stream.keptPartitions[l.key.partition] 
 // because only a stream reports what is taken.
 func (k *consumer) keepPartition(s *subscribeStream, partition uint32) {
 	s.keptPartitions[partition] = true
+	k.releaseUnstarted(s, partition)
+}
+
+func (k *consumer) releaseUnstarted(s *subscribeStream, partition uint32) {
 	for _, l := range s.leasesInOrder() {
 		r := k.running[l.message()]
 		if l.key.partition == partition && (r == nil || r.lease != l || r.cancel == nil) {

@@ -30,7 +30,6 @@ func (k *consumer) applySettings(subscription *pb.Subscription) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.ackDeadline = max(subscription.AckDeadline.AsDuration(), time.Second)
-	k.attemptsMax = int(subscription.GetDeadLetterPolicy().GetMaxDeliveryAttempts())
 }
 
 // keepLeases extends leases and supervises handlers until the consumer ends.
@@ -38,9 +37,11 @@ func (k *consumer) keepLeases() {
 	for sleep(k.ctx, leaseTick) {
 		k.mu.Lock()
 		now := time.Now()
+		k.noticeFreeze(now)
 		for _, r := range k.running {
 			k.supervise(r, now)
 		}
+		k.shrinkPrefetch(now)
 		if k.hung >= k.slots() {
 			// These leases expire without an attempt. A nack would return their credit, and bring them back here.
 			for _, l := range k.prefetched {
@@ -56,6 +57,29 @@ func (k *consumer) keepLeases() {
 		k.dispatch() // An isolation may have timed out.
 		k.mu.Unlock()
 	}
+}
+
+// noticeFreeze records a time in which the process didn't run. The deliveries that it now finds in its sockets may be
+// that old. It is called at every tick and before every response, because either can be the first to run again.
+func (k *consumer) noticeFreeze(now time.Time) {
+	if gap := now.Sub(k.awakeAt); gap > 2*leaseTick {
+		for _, s := range k.streams {
+			s.frozenFor, s.arrivedBeforeFreeze = s.frozenFor+gap, s.arrived
+		}
+	}
+	k.awakeAt = now
+}
+
+// extensionAnswered notes the outcome of the oldest unanswered extension. A node also reports a cancellation this way.
+func (l *lease) extensionAnswered(outcome pb.Outcome) {
+	l.extensionsAnswered++
+	if len(l.unansweredExtensions) == 0 {
+		return
+	}
+	if outcome == pb.Outcome_OUTCOME_DONE {
+		l.expiresAt = l.unansweredExtensions[0]
+	}
+	l.unansweredExtensions = l.unansweredExtensions[1:]
 }
 
 func (k *consumer) extend(s *subscribeStream, now time.Time) {
@@ -80,7 +104,7 @@ func (k *consumer) sendExtension(s *subscribeStream, leases []*lease, now time.T
 	extend := &pb.Extend{AckDeadline: durationpb.New(k.ackDeadline)}
 	for _, l := range leases {
 		l.extendAt = now.Add(k.ackDeadline/3 - leaseTick)
-		l.extensionsSent++
+		l.unansweredExtensions = append(l.unansweredExtensions, now.Add(k.ackDeadline))
 		extend.AckIds = append(extend.AckIds, l.ackID.String())
 	}
 	s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_Extend{Extend: extend}})

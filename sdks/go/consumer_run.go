@@ -31,6 +31,7 @@ type handlerRun struct {
 	canceledAt time.Time // Zero within the time limit.
 	holdsKey   bool
 	isHung     bool // The handler has ignored its canceled context for an ack deadline.
+	sawLoss    bool // LeaseLost has returned true.
 }
 
 // start gives a delivery a handler slot. The caller holds mu, as for all methods in this file that don't lock it.
@@ -74,7 +75,10 @@ func (k *consumer) work(r *handlerRun) {
 		endSpan := func(error) {}
 		handle := func() error {
 			ctx := k.client.extract(r.ctx, d.Attributes)
-			ctx, endSpan = k.client.StartSpan(ctx, Span{"process", d.Topic, k.subscription, d.ID, d.Attempt})
+			ctx, endSpan = k.client.StartSpan(ctx, Span{
+				Operation: "process", Destination: d.Topic, Handler: k.name,
+				Subscription: k.subscription, MessageID: d.ID, Attempt: d.Attempt,
+			})
 			if err := k.opener.openMessage(ctx, &d.ReceivedMessage); err != nil {
 				return err
 			}
@@ -93,10 +97,15 @@ func (k *consumer) finish(r *handlerRun, err error) {
 	var nack *pb.Nack
 	if err != nil {
 		nack = nackFor(err)
-		k.warn("quorate: an attempt failed", r.first, "error", nack.Error)
+		k.logFailure(r.first, err, nack.DeadLetter)
 	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
+	now := time.Now()
+	k.window.handlerFinished(now.Sub(r.startedAt))
+	if l := r.lease; l != nil && l.chain != nil && now.After(l.expiresAt) {
+		l.revokeFrom(l.number + 1) // The key's later leases may be younger, but they have ended with this one.
+	}
 	switch l := r.lease; {
 	case l == nil:
 		if nack == nil { // The broker accepts a late ack until it redelivers the message.
@@ -150,7 +159,7 @@ func (k *consumer) adopt(r *handlerRun, l *lease) {
 
 // LeaseLost reports whether the consumer knows that the lease has ended: the message was cancelled by
 // [Client.CancelMessageEvenIfRunning], or another consumer may get it. A long handler can check this between its steps,
-// and stop early. For a delivery of [Client.Fetch], it is always false.
+// and stop early with an error. For a delivery of [Client.Fetch], it is always false.
 func (d *Delivery) LeaseLost() bool {
 	r := d.run
 	if r == nil {
@@ -158,7 +167,20 @@ func (d *Delivery) LeaseLost() bool {
 	}
 	r.consumer.mu.Lock()
 	defer r.consumer.mu.Unlock()
-	return r.lease == nil || !r.lease.isValid() || !r.first.ackID.SameGeneration(r.lease.ackID)
+	isLost := r.lease == nil || !r.lease.isValid() || !r.first.ackID.SameGeneration(r.lease.ackID)
+	r.sawLoss = r.sawLoss || isLost
+	return isLost
+}
+
+// SawLeaseLost reports whether [Delivery.LeaseLost] has returned true, so that the handler may have stopped early.
+func (d *Delivery) SawLeaseLost() bool {
+	r := d.run
+	if r == nil {
+		return false
+	}
+	r.consumer.mu.Lock()
+	defer r.consumer.mu.Unlock()
+	return r.sawLoss
 }
 
 // ackIDForTransaction returns the ack id of the message's newest delivery.
@@ -212,12 +234,27 @@ func (k *consumer) supervise(r *handlerRun, now time.Time) {
 
 // giveUp nacks the message of a handler that hasn't returned. The handler keeps its ordering key.
 func (k *consumer) giveUp(r *handlerRun, reason string) {
-	k.warn("quorate: an attempt failed", r.lease, "error", reason)
+	k.logFailure(r.lease, errors.New(reason), false)
 	k.settle(r.lease, &pb.Nack{Error: reason})
 	r.lease = nil
 }
 
+// logFailure logs a final failure as an error, so that an error tracker reports it.
+func (k *consumer) logFailure(l *lease, err error, isPermanent bool) {
+	if isPermanent || l.isLastAttempt {
+		k.client.logger.Error("quorate: an attempt failed for good", append(k.describe(l), "error", err)...)
+	} else {
+		k.warn("quorate: an attempt failed", l, "error", err)
+	}
+}
+
 func (k *consumer) warn(text string, l *lease, details ...any) {
-	about := []any{"subscription", k.subscription, "message_id", l.ackID.MessageID(), "attempt", l.attempt}
-	k.client.logger.Warn(text, append(about, details...)...)
+	k.client.logger.Warn(text, append(k.describe(l), details...)...)
+}
+
+func (k *consumer) describe(l *lease) (fields []any) {
+	if k.name != "" {
+		fields = append(fields, "handler", k.name)
+	}
+	return append(fields, "subscription", k.subscription, "message_id", l.ackID.MessageID(), "attempt", l.attempt)
 }

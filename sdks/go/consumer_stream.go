@@ -37,7 +37,14 @@ type subscribeStream struct {
 	arrived         uint64
 	isUnary         bool // It queues the requests of kept leases for unary calls, which take no ranges.
 
-	// What the writer sends next.
+	// granted is the credit in messages: unused at the node, used by unsettled deliveries, or about to be returned.
+	granted int
+	// frozenFor is how much older than their arrival deliveries may be. The node's response to a request about a
+	// delivery after arrivedBeforeFreeze shows that the stream has caught up.
+	frozenFor           time.Duration
+	arrivedBeforeFreeze uint64
+
+	// The writer sends these next.
 	wake     signal
 	requests []*pb.SubscribeRequest
 	credit   *pb.Credit
@@ -55,9 +62,11 @@ type keyChain struct {
 	revokedAt time.Time
 }
 
-func (l *lease) revokeChain() {
+func (l *lease) revokeChain() { l.revokeFrom(l.number) }
+
+func (l *lease) revokeFrom(number uint64) {
 	if l.chain != nil {
-		l.chain.end, l.chain.revokedAt = min(l.chain.end, l.number), time.Now()
+		l.chain.end, l.chain.revokedAt = min(l.chain.end, number), time.Now()
 	}
 }
 
@@ -76,6 +85,8 @@ func newSubscribeStream() *subscribeStream {
 // serve runs one Subscribe call.
 func (k *consumer) serve(ctx context.Context, assigned *assignedStream) *Error {
 	s := newSubscribeStream()
+	k.mu.Lock()
+	s.granted = k.window.share(k.assignment.streamCount())
 	s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_Open_{Open: &pb.SubscribeRequest_Open{
 		Subscription:    k.subscription,
 		Partitions:      assigned.partitions,
@@ -86,11 +97,10 @@ func (k *consumer) serve(ctx context.Context, assigned *assignedStream) *Error {
 		KeepsLeases:     true,
 		Recalls:         true,
 		Credit: &pb.Credit{
-			Messages: uint32(max(k.prefetchMessages/assigned.siblings, 1)),
-			Bytes:    uint64(max(k.prefetchBytes/int64(assigned.siblings), 1)),
+			Messages: uint32(s.granted),
+			Bytes:    uint64(max(k.prefetchBytes/int64(k.assignment.streamCount()), 1)),
 		},
 	}}})
-	k.mu.Lock()
 	isStopping := k.isStopping
 	if !isStopping {
 		k.streams[assigned] = s
@@ -149,13 +159,14 @@ func (k *consumer) write(ctx context.Context, s *subscribeStream, stream pb.Subs
 		s.isOpen = s.isOpen && ctx.Err() == nil
 		requests, credit := s.requests, s.credit
 		isOpen, s.requests, s.credit = s.isOpen, nil, &pb.Credit{}
+		s.fitCredit(credit, k.window.share(k.assignment.streamCount()))
 		if k.isStopping || !isOpen {
 			credit.Messages, credit.Bytes = 0, 0
 		}
 		isBusy := len(k.prefetched) > 0 && !s.isUrgent
 		s.isUrgent = false
 		k.mu.Unlock()
-		if credit.Messages > 0 || credit.Taken > 0 {
+		if credit.Messages > 0 || credit.Bytes > 0 || credit.Taken > 0 {
 			requests = append(requests, &pb.SubscribeRequest{Request: &pb.SubscribeRequest_Credit{Credit: credit}})
 		}
 		for _, request := range requests {
@@ -173,6 +184,7 @@ func (k *consumer) write(ctx context.Context, s *subscribeStream, stream pb.Subs
 func (k *consumer) receive(s *subscribeStream, response *pb.SubscribeResponse) *Error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
+	k.noticeFreeze(time.Now())
 	if ended := response.GetEnded(); ended != nil {
 		s.endedPartitions[ended.Partition] = true
 		if ended.LeasesKept {
@@ -225,13 +237,16 @@ func (k *consumer) settled(l *lease, settlement *pb.Settlement) {
 		l.revokeChain()
 	}
 	if settlement.Action == pb.Action_ACTION_EXTEND {
-		l.extensionsAnswered++
+		l.extensionAnswered(settlement.Outcome)
 	}
 	if l.announcement > 0 && (l.extensionsAnswered >= l.announcement || settlement.Action == l.sent) {
 		l.isLost = l.isLost || settlement.Outcome != pb.Outcome_OUTCOME_DONE
 		k.announced(l)
 	}
 	isAnswer := settlement.Action == l.sent
+	if l.number > l.stream.arrivedBeforeFreeze && (isAnswer || settlement.Outcome == pb.Outcome_OUTCOME_DONE) {
+		l.stream.frozenFor = 0
+	}
 	if isAnswer {
 		l.stream.forget(l)
 	}
@@ -284,7 +299,8 @@ func (k *consumer) admit(s *subscribeStream, d *Delivery, order pb.KeyOrder, now
 	s.arrived++
 	l := &lease{
 		delivery: d, ackID: d.ackID, key: keyRef{d.Partition, d.OrderingKey}, bytes: len(d.Data),
-		stream: s, number: s.arrived, arrivedAt: now, extendAt: now.Add(leaseTick), attempt: d.Attempt,
+		stream: s, number: s.arrived, arrivedAt: now, extendAt: now.Add(leaseTick),
+		expiresAt: now.Add(k.ackDeadline - s.frozenFor), attempt: d.Attempt, isLastAttempt: d.AttemptsLeft == 0,
 	}
 	s.leases[l.ackID] = l
 	if order == pb.KeyOrder_KEY_ORDER_UNSPECIFIED || d.OrderingKey == "" {
@@ -325,6 +341,16 @@ func (k *consumer) abandon(s *subscribeStream) {
 	}
 	k.dispatch()
 	k.progress.raise()
+}
+
+// leaderMoved returns the deliveries that a former leader has sent and no handler has. Its stream stays open for a
+// moment, but if that node hangs, the new leader is already delivering the same messages.
+func (k *consumer) leaderMoved(assigned *assignedStream, partition uint32) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if s := k.streams[assigned]; s != nil {
+		k.releaseUnstarted(s, partition)
+	}
 }
 
 // closeIfIdle stops accepting deliveries on a stream that has none in flight, so that closing it repeats no work.

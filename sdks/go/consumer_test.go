@@ -76,6 +76,41 @@ func TestConsumeLimitsConcurrencyAndPrefetching(t *testing.T) {
 	f.ok(stop())
 }
 
+func TestAWorkerThatSlowsDownReturnsWhatItHasPrefetched(t *testing.T) {
+	f := setUp(t)
+	f.topic()
+	f.subscribe()
+	f.publish(make([]quorate.Message, 500)...)
+	wait, open := f.gate()
+	defer open()
+	attempts := make(chan int, 1000)
+	f.consume(func(_ context.Context, d *quorate.Delivery) error {
+		if d.Data != nil {
+			wait()
+		}
+		attempts <- d.Attempt
+		return nil
+	}, quorate.WithConcurrency(1))
+	f.awaitBacklog(0)
+
+	f.publish(numbered(100, 100)...)
+	f.eventually("the worker holds few", func() bool { _, held := f.counts(); return held >= 4 && held <= 5 })
+	open()
+	for range 600 {
+		f.equal(next(f, attempts), 1)
+	}
+}
+
+func TestASubscriptionIsOrderedUnlessItOptsOut(t *testing.T) {
+	f := setUp(t)
+	f.topic()
+	f.equal(must(f.client.CreateSubscription(f.ctx, f.name, f.name)).Ordered, true)
+	other := f.name + "other"
+	f.equal(must(f.client.CreateSubscription(f.ctx, other, f.name, quorate.Unordered())).Ordered, false)
+	f.ok(f.client.EnsureSubscription(f.ctx, other, f.name))
+	f.fails(f.client.EnsureSubscription(f.ctx, other, f.name, quorate.Ordered()), quorate.ErrSubscriptionExists)
+}
+
 func TestShutdownFinishesHandlersAndChargesNoPrefetchedMessage(t *testing.T) {
 	f := setUp(t)
 	f.topic()
@@ -87,7 +122,7 @@ func TestShutdownFinishesHandlersAndChargesNoPrefetchedMessage(t *testing.T) {
 		started <- ctx
 		wait()
 		return nil
-	}, quorate.WithConcurrency(1))
+	}, quorate.WithConcurrency(1), quorate.WithPrefetch(20, 1<<20))
 	handlerCtx := next(f, started)
 	f.awaitInFlight(20)
 	stopped := make(chan error, 1)
@@ -120,7 +155,7 @@ func TestACrashChargesOnlyTheRunningMessage(t *testing.T) {
 			started <- string(d.Data)
 			<-ctx.Done()
 			return ctx.Err()
-		}, quorate.WithConcurrency(1), quorate.WithShutdownTimeout(0))
+		}, quorate.WithConcurrency(1), quorate.WithPrefetch(5, 1<<20), quorate.WithShutdownTimeout(0))
 	})
 	running := next(f, started)
 	f.awaitInFlight(5)
@@ -324,7 +359,7 @@ func (c *orderChecker) count() int {
 func TestKeysStayInOrderThroughFailures(t *testing.T) {
 	f := setUp(t)
 	f.topic(quorate.WithPartitions(3))
-	f.subscribe(quorate.Ordered())
+	f.subscribe()
 	f.publish(numbered(400, 5)...)
 	order := f.checkOrder(5)
 	stop := f.consume(func(_ context.Context, d *quorate.Delivery) error {

@@ -68,6 +68,9 @@ func (e *Error) Error() string { return string(e.Reason) + ": " + e.Message }
 // Retryable reports whether the same request may succeed later. The client has already retried it where that was safe.
 func (e *Error) Retryable() bool { return e.retryable }
 
+// ErrorType returns the reason, which OpenTelemetry then records as the attribute error.type.
+func (e *Error) ErrorType() string { return string(e.Reason) }
+
 // Is matches the error's [Reason]. DEADLINE_EXCEEDED also matches [context.DeadlineExceeded].
 func (e *Error) Is(target error) bool {
 	return target == error(e.Reason) || target == context.DeadlineExceeded && e.Reason == ErrDeadlineExceeded

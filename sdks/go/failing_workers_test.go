@@ -12,7 +12,6 @@ import (
 
 	quorate "example.com/quorate/sdks/go"
 	"example.com/quorate/sdks/go/bus"
-	pb "example.com/quorate/sdks/go/quoratev1"
 )
 
 // startWorker starts a program with a client of its own. It runs work for the action "charge" and the request "price".
@@ -103,12 +102,7 @@ func TestARequestIsRetriedElsewhereOnlyIfItAsks(t *testing.T) {
 
 func TestARetryPolicySetsThePausesOfAStep(t *testing.T) {
 	const pause = 700 * time.Millisecond
-	var updates atomic.Int64
-	f := setUp(t, beforeCalls(func(request any) {
-		if _, ok := request.(*pb.UpdateSubscriptionRequest); ok {
-			updates.Add(1)
-		}
-	}))
+	f := setUp(t)
 	down, times := errors.New("bank down"), make(chan time.Time, 10)
 	charge := func(context.Context, any, bus.SagaCall) (any, error) {
 		times <- time.Now()
@@ -120,19 +114,15 @@ func TestARetryPolicySetsThePausesOfAStep(t *testing.T) {
 		}
 		return nil
 	}
-	start := func() *bus.Bus {
-		b := f.openBus("orders")
-		f.ok(bus.RegisterActionHandlerWith(b, "charge", charge, bus.Pauses(pause, time.Millisecond)))
-		f.ok(bus.RegisterCompensateHandlerWith(b, "refund", refund, bus.Backoff(2*pause, 2*pause)))
-		f.ok(b.Start(f.ctx))
-		return b
-	}
 	// A policy that a subscription has from its creation has no effect until an update.
 	sender := f.openBus("sender")
 	inert := must(f.client.CreateSubscription(f.ctx, f.name+".do.charge", f.name+".sagas",
 		quorate.WithFilter(`attributes.next == "do:charge"`), quorate.WithPauses(pause, time.Millisecond)))
 	f.equal(inert.RetriesSteps, false)
-	start()
+	b := f.openBus("orders")
+	f.ok(bus.RegisterActionHandlerWith(b, "charge", charge, bus.Pauses(pause, time.Millisecond)))
+	f.ok(bus.RegisterCompensateHandlerWith(b, "refund", refund, bus.Backoff(2*pause, 2*pause)))
+	f.ok(b.Start(f.ctx))
 	for _, step := range []string{".do.charge", ".undo.refund"} {
 		f.equal(must(f.client.Subscription(f.ctx, f.name+step)).RetriesSteps, true)
 	}
@@ -145,10 +135,6 @@ func TestARetryPolicySetsThePausesOfAStep(t *testing.T) {
 	if second.Sub(first) < pause-10*time.Millisecond || secondUndo.Sub(firstUndo) < pause {
 		t.Fatalf("the pauses were %s and %s", second.Sub(first), secondUndo.Sub(firstUndo))
 	}
-
-	before := updates.Load()
-	start()
-	f.equal(updates.Load(), before)
 }
 
 func TestARetryPolicyOfAHandlerIsChecked(t *testing.T) {

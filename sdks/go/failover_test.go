@@ -10,6 +10,9 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/keepalive"
+
 	quorate "example.com/quorate/sdks/go"
 	"example.com/quorate/sdks/go/quoratetest"
 	pb "example.com/quorate/sdks/go/quoratev1"
@@ -120,6 +123,45 @@ func TestAKilledLeader(t *testing.T) {
 
 func TestAHungLeader(t *testing.T) {
 	underTraffic(t, func(f *fixture, leader uint64) { f.disrupt(leader, "pause", "resume") })
+}
+
+func TestConsumersLeaveAHungLeaderWithoutWaitingForItsStreams(t *testing.T) {
+	f := setUp(t)
+	f.ok(f.client.EnsureStore(f.ctx, f.name, quorate.WithReplicas(3)))
+	f.subscribe()
+	leader := f.leader()
+	var previous atomic.Pointer[context.Context]
+	overlaps := make(chan bool, 100)
+	noKeepalives := grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: time.Hour})
+	noteOverlaps := grpc.WithStreamInterceptor(func(
+		ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
+		options ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
+		if method == pb.SubscriberService_Subscribe_FullMethodName {
+			before := previous.Swap(&ctx)
+			overlaps <- before != nil && (*before).Err() == nil
+		}
+		return open(ctx, desc, conn, method, options...)
+	})
+	// The watch goes to the first address.
+	client := must(quorate.Connect(f.ctx, strings.Split(cluster.Servers, ",")[leader-1],
+		quorate.WithDialOptions(noKeepalives, noteOverlaps), new(logRecorder).option()))
+	defer client.Close()
+	handled := make(chan string, 100)
+	f.background(func(ctx context.Context) error {
+		return client.Consume(ctx, f.name, func(_ context.Context, d *quorate.Delivery) error {
+			handled <- d.OrderingKey
+			return nil
+		})
+	})
+	w := f.watch(client.Store(f.name).Watch(f.ctx, ""))
+	w.yields("caught up")
+	f.equal(next(f, overlaps), false)
+
+	f.disrupt(leader, "pause", "resume")
+	must(client.Store(f.name).Put(f.ctx, "a", []byte("1")))
+	f.equal([]any{next(f, handled), next(f, overlaps)}, []any{"a", true})
+	w.yields("put a 1")
 }
 
 func TestATransferredLeader(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 )
 
 type handlerSettings struct {
+	name             string
 	concurrency      int
 	prefetchMessages int
 	prefetchBytes    int64
@@ -23,7 +24,8 @@ type handlerSettings struct {
 	onReady          func()
 	opener           *Opener
 
-	isolatesLastRetries bool // The program has set the isolation timeout.
+	isolatesLastRetries bool // The application has set the isolation timeout.
+	hasFixedPrefetch    bool
 }
 
 // HandlerOption configures [Client.Consume], [Client.Project] or [Client.Serve].
@@ -34,11 +36,19 @@ func WithConcurrency(calls int) HandlerOption {
 	return func(s *handlerSettings) { s.concurrency = calls }
 }
 
-// WithPrefetch limits the messages that a consumer has fetched and not yet settled. The defaults are 1,000 and 64 MiB.
-// The limits are divided among the nodes that lead the topic's partitions; each can deliver at least one message.
+// WithPrefetch sets fixed limits on the messages that a consumer has fetched and not yet settled. They are divided
+// among the nodes that lead the topic's partitions; each can deliver at least one message.
+//
+// By default, a consumer fetches up to 64 MiB, and as many messages as its handlers finish in 100 ms: at least four
+// times its concurrency, and beyond that at most 1,000.
 func WithPrefetch(messages int, bytes int64) HandlerOption {
-	return func(s *handlerSettings) { s.prefetchMessages, s.prefetchBytes = messages, bytes }
+	return func(s *handlerSettings) {
+		s.prefetchMessages, s.prefetchBytes, s.hasFixedPrefetch = messages, bytes, true
+	}
 }
+
+// WithHandlerName names a consumer's handler in logs and spans. The bus passes the name of the task or event.
+func WithHandlerName(name string) HandlerOption { return func(s *handlerSettings) { s.name = name } }
 
 // WithMaxExtension sets how long a consumer extends the lease of a message, from the start of its handler. The default
 // is 1 h. One ack deadline later, the handler's context is canceled, and the message is redelivered.
@@ -76,8 +86,7 @@ func WithOpener(opener Opener) HandlerOption {
 	return func(s *handlerSettings) { s.opener = &opener }
 }
 
-// WaitOutOutages makes a consumer wait for the cluster without a limit, instead of failing after [WithLeaderTimeout].
-// It also applies to the start of a consumer or replier. The client logs warnings while it waits.
+// WaitOutOutages exempts a consumer or replier from the limit that [WithLeaderTimeout] has given its client.
 func WaitOutOutages() HandlerOption {
 	return func(s *handlerSettings) { s.waitsOutOutages = true }
 }

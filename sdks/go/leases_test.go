@@ -1,6 +1,7 @@
 package quorate_test
 
 import (
+	"bufio"
 	"context"
 	"errors"
 	"fmt"
@@ -53,6 +54,37 @@ func TestAJobThatCrashesItsWorkerIsTheOnlyDeadLetter(t *testing.T) {
 			f.equal(dataOf(f.read(f.name+"dead")), "20")
 		})
 	}
+}
+
+// freezingWorker is a child process that prints the messages that it starts. Message 0 freezes it.
+func freezingWorker(subscription string) {
+	ctx := context.Background()
+	handle := func(_ context.Context, d *quorate.Delivery) error {
+		if fmt.Println(string(d.Data)); string(d.Data) == "0" {
+			return exec.Command("sh", "-c", "kill -STOP $PPID").Run()
+		}
+		return nil
+	}
+	panic(must(quorate.ConnectFromEnv(ctx)).Consume(ctx, subscription, handle, quorate.WithPrefetch(2, 1<<20)))
+}
+
+func TestAFrozenWorkerDoesNotStartTheNextMessageOfALostKey(t *testing.T) {
+	f := setUp(t)
+	f.topic()
+	f.subscribe(quorate.WithAckDeadline(3 * time.Second))
+	f.publish(numbered(2, 1)...)
+	worker := exec.CommandContext(f.ctx, os.Args[0], "freezing-worker", f.name)
+	worker.Env = append(os.Environ(), cluster.Env()...)
+	started := bufio.NewReader(must(worker.StdoutPipe()))
+	f.ok(worker.Start())
+	defer worker.Wait()
+	defer worker.Process.Kill()
+	f.equal(must(started.ReadString('\n')), "0\n")
+
+	f.equal(string(must(f.client.Fetch(f.ctx, f.name, 1, timeout)).Deliveries[0].Data), "0")
+	f.ok(worker.Process.Signal(syscall.SIGCONT))
+	f.publish(text("without a key"))
+	f.equal(must(started.ReadString('\n')), "without a key\n")
 }
 
 func TestWaitingInThePrefetchDoesNotShortenAHandlersTime(t *testing.T) {

@@ -28,6 +28,9 @@ func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && os.Args[1] == "crashing-worker" {
 		crashingWorker(os.Args[2:])
 	}
+	if len(os.Args) > 1 && os.Args[1] == "freezing-worker" {
+		freezingWorker(os.Args[2])
+	}
 	var err error
 	if cluster, err = quoratetest.NewCluster(quoratetest.WithNodes(3)); err != nil {
 		log.Fatal(err)

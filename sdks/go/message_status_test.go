@@ -10,6 +10,7 @@ import (
 	"time"
 
 	quorate "example.com/quorate/sdks/go"
+	"example.com/quorate/sdks/go/quoratetest"
 	pb "example.com/quorate/sdks/go/quoratev1"
 )
 
@@ -269,6 +270,32 @@ func TestManyWaitsLeaveRoomForOtherCalls(t *testing.T) {
 	for range waits {
 		f.equal(next(f, ended), []any{in(quorate.StateCancelled), nil})
 	}
+}
+
+func TestWaitsMoveToANewStreamWithoutCallsOfTheirOwn(t *testing.T) {
+	const waits = 200
+	var polls atomic.Int64
+	node := quoratetest.Start(t)
+	f := setUpOn(t, node, beforeCalls(func(request any) {
+		if get, ok := request.(*pb.GetMessageStatusRequest); ok && get.Wait.AsDuration() == 0 {
+			polls.Add(1)
+		}
+	}))
+	f.topic()
+	f.subscribe()
+	id, ended := f.publishOne(text("a")), make(chan []any, waits)
+	for range waits {
+		go func() {
+			status, err := f.client.WaitForMessage(f.ctx, f.name, id)
+			ended <- []any{status, err}
+		}()
+	}
+	must(node.Run("dev", "restart", "all"))
+	f.equal(f.cancel(id).Cancelled, true)
+	for range waits {
+		f.equal(next(f, ended), []any{in(quorate.StateCancelled), nil})
+	}
+	f.equal(polls.Load(), int64(0))
 }
 
 func TestMessagesAreListedByState(t *testing.T) {

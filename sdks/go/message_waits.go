@@ -11,35 +11,35 @@ import (
 const (
 	// ownCallsMax is how many waits of a client are calls of their own.
 	ownCallsMax = 32
-	// pollsMax limits the concurrent polls of the other waits.
-	pollsMax = 16
-	// pollPause is the pause after a poll, and between a stream's failure and the next stream.
-	pollPause = time.Second
+	// watchesMax is a node's limit for one stream. Further waits queue for a place on it.
+	watchesMax = 50_000
 )
 
 // waits keeps a client's waits for messages from crowding out its other calls.
 //
-// The first waits are calls of their own, which report an end soonest. All further ones share a WatchMessages stream.
-// If the stream can't report an end, the wait polls. A poll has the retries and the errors of any call.
+// The first waits are calls of their own, which report an end soonest. All further ones share a WatchMessages stream,
+// and move to a new one when it fails.
 type waits struct {
 	ownCalls chan struct{}
-	polls    chan struct{}
+	watches  chan struct{}
 
-	mu       sync.Mutex
-	lastID   uint64
-	stream   *waitStream // Open while it has watches.
-	failedAt time.Time
+	mu     sync.Mutex
+	lastID uint64
+	stream *waitStream // Open while it has watches.
+	pauses backoff
+	openAt time.Time // The earliest time for the next stream.
 }
 
 func newWaits() *waits {
-	return &waits{ownCalls: make(chan struct{}, ownCallsMax), polls: make(chan struct{}, pollsMax)}
+	return &waits{ownCalls: make(chan struct{}, ownCallsMax), watches: make(chan struct{}, watchesMax)}
 }
 
 type waitStream struct {
 	requests sendQueue[pb.WatchMessagesRequest]
-	ends     map[uint64]chan *pb.MessageStatus // Guarded by the mutex of waits.
-	ctx      context.Context                   // Ends with the stream.
+	ends     map[uint64]chan *pb.MessageWatchResult // Guarded by the mutex of waits.
 	cancel   context.CancelFunc
+	failed   chan struct{} // Closed once err is set.
+	err      *Error
 }
 
 // nextStatus waits for some time for the end of a message, and returns its status.
@@ -51,63 +51,71 @@ func (c *Client) nextStatus(ctx context.Context, subscription, id string) (Messa
 	default:
 	}
 
-	if end := c.watchMessage(ctx, subscription, id); end != nil {
-		return messageStatusOf(end), nil
-	}
-
-	status, err := c.pollStatus(ctx, subscription, id)
-	if err == nil && !status.HasEnded() {
-		sleep(ctx, pollPause)
-	}
-	return status, err
-}
-
-func (c *Client) pollStatus(ctx context.Context, subscription, id string) (MessageStatus, error) {
-	ctx, cancel := withTimeout(ctx, c.requestTimeout)
-	defer cancel()
 	select {
-	case c.waits.polls <- struct{}{}:
-		defer func() { <-c.waits.polls }()
-		return c.messageStatus(ctx, subscription, id, 0)
+	case c.waits.watches <- struct{}{}:
+		defer func() { <-c.waits.watches }()
+		return c.watchUntilEnd(ctx, subscription, id)
 	case <-ctx.Done():
 		return MessageStatus{}, contextError(ctx, nil)
 	}
 }
 
-// watchMessage waits on the stream for a message's end. It returns nil if the watch or the stream has failed, or if ctx
-// has ended.
-func (c *Client) watchMessage(ctx context.Context, subscription, id string) *pb.MessageStatus {
-	watch := &pb.MessageWatch{MessageId: id, Subscription: subscription}
-	end := make(chan *pb.MessageStatus, 1)
-	stream := c.addWatch(watch, end)
-	if stream == nil {
-		return nil
+// watchUntilEnd renews a watch after temporary failures. Without a deadline, the request timeout limits an outage.
+func (c *Client) watchUntilEnd(ctx context.Context, subscription, id string) (MessageStatus, error) {
+	_, hasDeadline := ctx.Deadline()
+	for failingSince, pauses := time.Now(), (backoff{}); ; {
+		began := time.Now()
+		end, err := c.watchMessage(ctx, subscription, id)
+		if err == nil {
+			return messageStatusOf(end), nil
+		}
+		if time.Since(began) >= statusWait { // A node reports a missing leader sooner, so this watch has worked.
+			failingSince, pauses = time.Now(), backoff{}
+		}
+		if !err.retryable || !hasDeadline && time.Since(failingSince) >= c.requestTimeout {
+			return MessageStatus{}, err
+		}
+		if !sleep(ctx, pauses.after(err)) {
+			return MessageStatus{}, contextError(ctx, err)
+		}
 	}
+}
+
+// watchMessage waits on the current stream for a message's end.
+func (c *Client) watchMessage(ctx context.Context, subscription, id string) (*pb.MessageStatus, *Error) {
+	watch := &pb.MessageWatch{MessageId: id, Subscription: subscription}
+	if isMarshalError(watch) { // It would break the stream of all waits.
+		return nil, newError(ErrInvalidArgument, "the message id %q or the subscription isn't UTF-8", id)
+	}
+	end := make(chan *pb.MessageWatchResult, 1)
+	stream := c.addWatch(watch, end)
 	defer c.waits.remove(stream, watch.WatchId)
 
 	select {
-	case status := <-end:
-		return status
-	case <-stream.ctx.Done():
+	case result := <-end:
+		if failure := result.GetError(); failure != nil {
+			return nil, fromResult(failure)
+		}
+		return result.GetStatus(), nil
+	case <-stream.failed:
+		return nil, stream.err
 	case <-ctx.Done():
+		return nil, contextError(ctx, nil)
 	}
-	return nil
 }
 
-// addWatch sets the watch's id, and sends it. It returns nil if a stream has just failed.
-func (c *Client) addWatch(watch *pb.MessageWatch, end chan *pb.MessageStatus) *waitStream {
+// addWatch sets the watch's id, and sends it.
+func (c *Client) addWatch(watch *pb.MessageWatch, end chan *pb.MessageWatchResult) *waitStream {
 	w := c.waits
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if time.Since(w.failedAt) < pollPause {
-		return nil
-	}
-
 	if w.stream == nil {
-		w.stream = &waitStream{ends: map[uint64]chan *pb.MessageStatus{}}
+		ctx, cancel := context.WithCancel(c.ctx)
+		w.stream = &waitStream{
+			ends: map[uint64]chan *pb.MessageWatchResult{}, cancel: cancel, failed: make(chan struct{}),
+		}
 		w.stream.requests.wake = newSignal()
-		w.stream.ctx, w.stream.cancel = context.WithCancel(c.ctx)
-		go c.runWaitStream(w.stream)
+		go c.runWaitStream(ctx, w.stream, w.openAt)
 	}
 
 	w.lastID++
@@ -134,37 +142,58 @@ func (w *waits) remove(stream *waitStream, watchID uint64) {
 	}
 }
 
-func (c *Client) runWaitStream(stream *waitStream) {
+func (c *Client) runWaitStream(ctx context.Context, stream *waitStream, openAt time.Time) {
 	defer stream.cancel()
-	err := c.followWaitStream(stream)
-
-	c.waits.mu.Lock()
-	defer c.waits.mu.Unlock()
-	if c.waits.stream == stream {
-		c.logger.Debug("quorate: the stream for waits failed, polling instead", "error", err)
-		c.waits.stream = nil
-		c.waits.failedAt = time.Now()
+	sleep(ctx, time.Until(openAt))
+	began := time.Now()
+	err := c.followWaitStream(ctx, stream)
+	if c.ctx.Err() != nil {
+		err = clientClosed()
 	}
+
+	w := c.waits
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.stream == stream {
+		if time.Since(began) >= streamLifeMin {
+			w.pauses = backoff{}
+		}
+		w.stream, w.openAt = nil, time.Now().Add(w.pauses.after(err))
+	}
+	stream.err = err.withExecuted(false)
+	close(stream.failed)
 }
 
-func (c *Client) followWaitStream(stream *waitStream) error {
-	call, err := pb.NewMessageServiceClient(c.Conn()).WatchMessages(stream.ctx)
-	if err != nil {
-		return err
+func (c *Client) followWaitStream(ctx context.Context, stream *waitStream) *Error {
+	waiting, cancel := context.WithTimeout(ctx, outageQuiet)
+	defer cancel()
+	to, failure := c.router.await(waiting, nil)
+	if failure != nil {
+		return failure
 	}
-	go stream.requests.run(stream.ctx, call.Send)
+	ctx, stop := c.router.whileAnswering(ctx, to.node)
+	defer stop()
+	call, failure := c.begin(ctx, to)
+	if failure != nil {
+		return failure
+	}
+	watches, err := pb.NewMessageServiceClient(to.node.conn).WatchMessages(call.ctx)
+	if err != nil {
+		return call.failed(err)
+	}
+	go stream.requests.run(ctx, watches.Send)
 
 	for {
-		response, err := call.Recv()
+		response, err := watches.Recv()
 		if err != nil {
-			return err
+			return call.failed(err)
 		}
 
 		c.waits.mu.Lock()
 		for _, result := range response.Results {
 			if end, isOpen := stream.ends[result.WatchId]; isOpen {
 				delete(stream.ends, result.WatchId)
-				end <- result.GetStatus()
+				end <- result
 			}
 		}
 		c.waits.mu.Unlock()

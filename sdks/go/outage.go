@@ -24,8 +24,7 @@ func (o *outageLog) warn(c *Client, since time.Time, err *Error, kind, name stri
 	}
 }
 
-// WaitForCluster makes [Connect] wait out an outage until its context ends, and log warnings meanwhile. Later calls
-// keep their timeouts; see [WaitOutOutages] and [Client.RetryDuringOutage].
+// WaitForCluster makes [Connect] return only once it has reached a node, or with an error when its context ends.
 func WaitForCluster() Option { return func(s *clientSettings) { s.waitsForCluster = true } }
 
 // RetryDuringOutage repeats calls until they succeed, fail with an error that isn't temporary, or ctx ends. It logs
@@ -34,9 +33,20 @@ func (c *Client) RetryDuringOutage(ctx context.Context, calls func() error) erro
 	return c.waitOut(ctx, "servers", strings.Join(c.router.seeds, ","), calls)
 }
 
-// prepare makes the calls that precede a consumer's streams. With [WaitOutOutages], it repeats them during an outage.
+// isOutage reports whether the failure of a first connection may pass by itself. A TLS error shows a wrong setting, and
+// gRPC reports it only as text.
+func isOutage(err error) bool {
+	failure, ok := errors.AsType[*Error](err)
+	return ok && failure.Reason == ErrUnreachable && !strings.Contains(failure.Message, "tls: ")
+}
+
+func (c *Client) waitsOutOutages(s handlerSettings) bool {
+	return s.waitsOutOutages || !c.hasLeaderTimeout
+}
+
+// prepare makes the calls that precede a consumer's streams, and repeats them if the consumer waits out outages.
 func (c *Client) prepare(ctx context.Context, s handlerSettings, subscription string, calls func() error) error {
-	if !s.waitsOutOutages {
+	if !c.waitsOutOutages(s) {
 		return calls()
 	}
 	return c.waitOut(ctx, "subscription", subscription, calls)

@@ -113,7 +113,7 @@ func TestSagaCallsObeyTheRequestTimeout(t *testing.T) {
 
 func TestATaskWaitsForTheClusterBeyondTheRequestTimeout(t *testing.T) {
 	f := setUpImpatient(t, cluster, time.Millisecond, beforeCalls(func(request any) {
-		if _, ok := request.(*pb.GetSubscriptionRequest); ok {
+		if _, ok := request.(*pb.JoinBusRequest); ok {
 			time.Sleep(20 * time.Millisecond)
 		}
 	}))
@@ -133,19 +133,30 @@ func beforeCalls(each func(request any)) quorate.Option {
 	}))
 }
 
-func TestABusWaitsOutAnOutageAtItsStart(t *testing.T) {
+func TestWorkersStartDuringAnOutageByDefault(t *testing.T) {
 	var log logRecorder
 	node := quoratetest.Start(t)
-	f := setUpImpatient(t, node, time.Second, log.option())
-	b, done := must(bus.Open(f.ctx, f.client, f.name, "early", bus.WaitOutOutages())), make(chan error, 2)
-	defer b.Close()
-	f.ok(bus.RegisterTaskHandler(b, "mail", into(make(chan string))))
+	f := setUpOn(t, node)
+	f.topic()
+	f.subscribe()
+	f.publish(text("message"))
 	must(node.Run("dev", "kill", "all"))
-	go func() { done <- b.Start(t.Context()) }()
-	go func() { done <- errorOf(bus.Open(t.Context(), f.client, f.name, "late", bus.WaitOutOutages())) }()
+	late := node.Connect(t, log.option())
+	b, started, done := must(bus.Open(f.ctx, late, f.name, "late")), make(chan error, 1), make(chan string, 2)
+	defer b.Close()
+	f.ok(bus.RegisterTaskHandler(b, "mail", into(done)))
+	go func() { started <- b.Start(t.Context()) }()
+	f.background(func(ctx context.Context) error {
+		return late.Consume(ctx, f.name, func(ctx context.Context, d *quorate.Delivery) error {
+			return into(done)(ctx, string(d.Data))
+		})
+	})
 	f.eventually("both log the outage", func() bool { return strings.Count(log.String(), "waiting for the") >= 2 })
 	must(node.Run("dev", "restart", "all"))
-	f.ok(errors.Join(next(f, done), next(f, done)))
+	f.ok(next(f, started))
+	f.equal(next(f, done), "message")
+	f.ok(b.SubmitTask(f.ctx, "mail", "task"))
+	f.equal(next(f, done), "task")
 }
 
 func TestSlowClaimsPauseTheWorkerAndCostNoAttempt(t *testing.T) {

@@ -57,7 +57,7 @@ func checkRefusedDelays(f *fixture, batchSize int, hasIDs, pauses bool) {
 		switch {
 		case isTooLate[i]:
 			f.equal(f.fails(err, quorate.ErrInvalidArgument).Executed, quorate.NotExecuted)
-		case pauses && i > 13 && i%4 < 2:
+		case (pauses || err != nil) && i > 13 && i%4 < 2: // Without the option, only buffered messages fail.
 			f.fails(err, quorate.ErrKeyPaused)
 		default:
 			f.ok(err)

@@ -3,9 +3,9 @@ package quorate
 // pausedKeysMax limits the keys that a publisher remembers. One more pauses all keys.
 const pausedKeysMax = 10_000
 
-// PauseKeysOnFailure keeps an ordering key free of gaps. Once one of its messages has failed, its queued and later
-// ones fail with [ErrKeyPaused], until [Publisher.ResumeKeys]. Beyond 10,000 paused keys, all keys are paused. A key
-// has only one message with a DeduplicationID in flight.
+// PauseKeysOnFailure pauses an ordering key once one of its messages has failed. Not only its buffered messages then
+// fail with [ErrKeyPaused], but also new ones, until [Publisher.ResumeKeys]. Beyond 10,000 paused keys, all keys are
+// paused. A key has only one message with a DeduplicationID in flight.
 func PauseKeysOnFailure() PublisherOption { return func(s *publisherSettings) { s.pausesKeys = true } }
 
 // ResumeKeys accepts messages with these ordering keys again. Without arguments it resumes all keys, which is the only
@@ -40,21 +40,29 @@ func (p *pausedKeys) add(key string) {
 	}
 }
 
-func keyPaused(key string) *Error {
+func (p *Publisher) keyPaused(key string) *Error {
+	if !p.pausesKeys {
+		return newError(ErrKeyPaused, "an earlier message of the ordering key %q has failed; publish both again", key)
+	}
 	return newError(ErrKeyPaused, "the ordering key %q is paused after a failed message; call ResumeKeys", key)
 }
 
-// pauseKeys pauses the keys of messages that are about to fail. The window's batches, of which none may be stored,
-// return to the queue. Paused messages fail when their turn comes, because Flush relies on the order of outcomes.
+// pauseKeys marks the buffered messages that would follow a gap, because an earlier message of their key is about to
+// fail. The window's batches, of which none may be stored, return to the queue. Marked messages fail when their turn
+// comes, because Flush relies on the order of outcomes.
 func (q *partitionQueue) pauseKeys(failed []*queuedMessage) {
 	p := q.publisher
-	if !p.pausesKeys || len(failed) == 0 {
+	if len(failed) == 0 {
 		return
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	paused := &pausedKeys{}
+	if p.pausesKeys {
+		paused = &p.paused
+	}
 	for _, m := range failed {
-		p.paused.add(m.OrderingKey)
+		paused.add(m.OrderingKey)
 	}
 	var returned []*queuedMessage
 	for _, b := range q.window {
@@ -65,6 +73,6 @@ func (q *partitionQueue) pauseKeys(failed []*queuedMessage) {
 	}
 	q.window, q.waiting, q.flushed = nil, append(returned, q.waiting...), q.flushed+len(returned)
 	for _, m := range q.waiting {
-		m.isPaused = m.isPaused || p.paused.has(m.OrderingKey)
+		m.isPaused = m.isPaused || paused.has(m.OrderingKey)
 	}
 }

@@ -104,7 +104,7 @@ func (q *partitionQueue) run() {
 			q.step(lingerUntil)
 		case messages[0].isPaused:
 			for _, m := range messages {
-				q.publisher.resolve(m, Published{}, keyPaused(m.OrderingKey))
+				q.publisher.resolve(m, Published{}, q.publisher.keyPaused(m.OrderingKey))
 			}
 		case messages[0].DeduplicationID != "":
 			q.publishDeduplicated(messages)

@@ -28,8 +28,8 @@ func (q *partitionQueue) removeRefused(err *Error) bool {
 		case isRefused[position]:
 			m.refusal, refused = err, append(refused, m)
 			failedKeys.add(m.OrderingKey)
-		case q.publisher.pausesKeys && failedKeys.has(m.OrderingKey):
-			m.refusal = keyPaused(m.OrderingKey)
+		case failedKeys.has(m.OrderingKey):
+			m.refusal = q.publisher.keyPaused(m.OrderingKey)
 		default:
 			hasOthers = true
 		}

@@ -6,6 +6,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -40,8 +41,14 @@ type Publisher struct {
 	streams  map[route]*publishStream
 	// Messages without a key go to one partition until it has got a batch's worth, or is idle.
 	current, currentCount int
-	unreported            *Error // The first failure of a Send since the last Flush.
+	unreported            *sendFailures // Nil if no Send has failed since the last Flush.
 	paused                pausedKeys
+}
+
+// sendFailures sums up failed messages from Send.
+type sendFailures struct {
+	first  *Error
+	unseen atomic.Int64 // The number of them whose receipts haven't returned the error.
 }
 
 type publisherSettings struct {
@@ -106,6 +113,7 @@ type Receipt struct {
 	done      chan struct{}
 	published Published
 	err       *Error
+	unseenIn  atomic.Pointer[sendFailures]
 }
 
 // Wait waits until the message is on disk on a majority of its replicas, or has failed. After an error with
@@ -116,6 +124,9 @@ func (r *Receipt) Wait(ctx context.Context) (Published, error) {
 		return Published{}, contextError(ctx, nil).withExecuted(true)
 	}
 	if r.err != nil {
+		if failures := r.unseenIn.Swap(nil); failures != nil {
+			failures.unseen.Add(-1)
+		}
 		return Published{}, r.err
 	}
 	return r.published, nil
@@ -135,7 +146,7 @@ func isDone(ctx context.Context, done <-chan struct{}) bool {
 	}
 }
 
-// NewPublisher returns a publisher for an existing topic. Close it before the program exits.
+// NewPublisher returns a publisher for an existing topic. Close it or its client before the application exits.
 func (c *Client) NewPublisher(ctx context.Context, topic string, options ...PublisherOption) (*Publisher, error) {
 	s := publisherSettings{500, 1_000_000, 64 << 20, 5 * time.Millisecond, time.Minute, nil, nil, false}
 	for _, option := range options {
@@ -170,6 +181,7 @@ func (c *Client) NewPublisher(ctx context.Context, topic string, options ...Publ
 		current:           rand.N(1 << 20),
 	}
 	p.ctx, p.cancel = context.WithCancel(c.ctx)
+	c.publishers.Store(p, nil)
 	return p, nil
 }
 
@@ -203,6 +215,8 @@ func (p *Publisher) Publish(ctx context.Context, message Message) (Published, er
 
 // Send queues a message, and waits only while the buffer is full. A partition stores messages in the order in which
 // Send accepted them. Don't modify the message's data until it has an outcome. After an error, nothing was sent.
+//
+// If a message fails, so do the buffered later ones of its ordering key, with [ErrKeyPaused].
 func (p *Publisher) Send(ctx context.Context, message Message) (*Receipt, error) {
 	return p.enqueue(ctx, message, false)
 }
@@ -253,9 +267,8 @@ func (p *Publisher) accept(
 	}
 	if p.paused.has(message.OrderingKey) {
 		p.buffer.Release(p.bufferShare(m))
-		return nil, keyPaused(message.OrderingKey)
+		return nil, p.keyPaused(message.OrderingKey)
 	}
-	p.client.unresolved.Add(1)
 	m.acceptedAt = time.Now()
 	index := p.choosePartition(cmp.Or(message.OrderingKey, message.DeduplicationID), partitions)
 	if p.queues[index] == nil {
@@ -294,6 +307,14 @@ func (p *Publisher) choosePartition(key string, partitions int) uint32 {
 // Flush waits until every message accepted so far has an outcome. It returns the first error of a message from
 // [Publisher.Send] that has failed since the previous Flush.
 func (p *Publisher) Flush(ctx context.Context) error {
+	failures, err := p.flush(ctx)
+	if failures != nil {
+		return failures.first
+	}
+	return err
+}
+
+func (p *Publisher) flush(ctx context.Context) (*sendFailures, error) {
 	var newest []*queuedMessage
 	p.mu.Lock()
 	for _, q := range p.queues {
@@ -306,26 +327,40 @@ func (p *Publisher) Flush(ctx context.Context) error {
 	p.mu.Unlock()
 	for _, m := range newest { // A partition's messages get their outcomes in order.
 		if !isDone(ctx, m.done) {
-			return contextError(ctx, nil).withExecuted(true)
+			return nil, contextError(ctx, nil).withExecuted(true)
 		}
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if err := p.unreported; err != nil {
-		p.unreported = nil
-		return err
-	}
-	return nil
+	failures := p.unreported
+	p.unreported = nil
+	return failures, nil
 }
 
 // Close refuses new messages, and flushes. If ctx ends first, the remaining messages fail with [ErrClientClosed]. So
 // if a signal cancels your context, pass [context.WithoutCancel] of it; the delivery timeout still limits the wait.
 func (p *Publisher) Close(ctx context.Context) error {
+	return p.closeAfter(func() error { return p.Flush(ctx) })
+}
+
+// closeWithClient is Close, but returns no error if the application has seen all failures.
+func (p *Publisher) closeWithClient() error {
+	return p.closeAfter(func() error {
+		failures, err := p.flush(context.Background())
+		if failures != nil && failures.unseen.Load() > 0 {
+			return failures.first
+		}
+		return err
+	})
+}
+
+func (p *Publisher) closeAfter(flush func() error) error {
 	p.mu.Lock()
 	p.isClosed = true
 	p.mu.Unlock()
+	defer p.client.publishers.Delete(p)
 	defer p.cancel()
-	err := p.Flush(ctx)
+	err := flush()
 	if err != nil { // A deferred Close drops its error.
 		p.client.logger.Warn("quorate: a publisher is closed with messages that may not be stored",
 			"topic", p.topic.name, "error", err)
@@ -337,7 +372,9 @@ func (p *Publisher) Close(ctx context.Context) error {
 func (p *Publisher) resolve(m *queuedMessage, published Published, err *Error) {
 	if err != nil && !m.isAwaited {
 		p.mu.Lock()
-		p.unreported = cmp.Or(p.unreported, err)
+		p.unreported = cmp.Or(p.unreported, &sendFailures{first: err})
+		p.unreported.unseen.Add(1)
+		m.unseenIn.Store(p.unreported)
 		p.mu.Unlock()
 	}
 	if err != nil {
@@ -347,6 +384,5 @@ func (p *Publisher) resolve(m *queuedMessage, published Published, err *Error) {
 	}
 	m.published, m.err, m.Message = published, err, Message{}
 	p.buffer.Release(p.bufferShare(m))
-	p.client.unresolved.Add(-1)
 	close(m.done)
 }

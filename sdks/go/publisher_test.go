@@ -228,14 +228,22 @@ func TestSendWaitsWhileTheBufferIsFull(t *testing.T) {
 	f.equal(dataOf(f.read(f.name)), "a c")
 }
 
-func TestAFailurePausesItsKeyOnRequest(t *testing.T) {
+func TestAFailureFailsTheBufferedMessagesOfItsKey(t *testing.T) { checkKeyAfterAFailure(t, false) }
+
+func TestAFailurePausesItsKeyOnRequest(t *testing.T) { checkKeyAfterAFailure(t, true) }
+
+func checkKeyAfterAFailure(t *testing.T, pauses bool) {
 	queued := make(chan struct{})
 	f := setUp(t, interceptBatches(func(request *pb.PublishStreamRequest) {
 		<-queued
 		request.Batch = bytes.Replace(request.Batch, []byte("damage me"), []byte("damaged!!"), 1)
 	}, nil))
 	f.topic()
-	p := f.publisher(quorate.WithBatchSize(1, 1<<20), quorate.PauseKeysOnFailure())
+	options := []quorate.PublisherOption{quorate.WithBatchSize(1, 1<<20)}
+	if pauses {
+		options = append(options, quorate.PauseKeysOnFailure())
+	}
+	p := f.publisher(options...)
 	messages := numbered(12, 2)
 	messages[2].Data = []byte("damage me")
 	var receipts []*quorate.Receipt
@@ -245,8 +253,10 @@ func TestAFailurePausesItsKeyOnRequest(t *testing.T) {
 	close(queued)
 	f.fails(p.Flush(f.ctx), quorate.ErrCorruptBatch)
 	f.equal(f.fails(errorOf(receipts[4].Wait(f.ctx)), quorate.ErrKeyPaused).Executed, quorate.NotExecuted)
-	f.fails(errorOf(p.Send(f.ctx, messages[4])), quorate.ErrKeyPaused)
-	p.ResumeKeys("k0")
+	if pauses {
+		f.fails(errorOf(p.Send(f.ctx, messages[4])), quorate.ErrKeyPaused)
+		p.ResumeKeys("k0")
+	}
 	must(p.Publish(f.ctx, messages[4]))
 	f.equal(dataOf(f.read(f.name)), "0 1 3 5 7 9 11 4")
 }
@@ -257,10 +267,30 @@ func TestClosingWithUnconfirmedMessagesIsLogged(t *testing.T) {
 	f.topic()
 	p := f.publisher()
 	must(p.Send(f.ctx, text("a")))
-	must(f.publisher().Send(f.ctx, text("b")))
 	canceled, cancel := context.WithCancel(f.ctx)
 	cancel()
 	f.fails(p.Close(canceled), quorate.ErrCanceled)
-	f.client.Close()
-	f.equal(strings.Count(log.String(), "closed with messages that may not be stored"), 2)
+	f.ok(f.client.Close())
+	f.equal(strings.Count(log.String(), "closed with messages that may not be stored"), 1)
+}
+
+func TestClosingAClientSendsItsBuffersAndReturnsUnseenFailures(t *testing.T) {
+	f := setUp(t)
+	f.topic(quorate.WithRetention(time.Hour, 0))
+	for _, isSeen := range []bool{false, true} {
+		client := cluster.Connect(t, new(logRecorder).option())
+		p := must(client.NewPublisher(f.ctx, f.name))
+		refused := must(p.Send(f.ctx, quorate.Message{DeliverAt: time.Now().Add(2 * time.Hour)}))
+		if isSeen {
+			f.fails(errorOf(refused.Wait(f.ctx)), quorate.ErrInvalidArgument)
+		}
+		for _, message := range numbered(100, 1) {
+			must(p.Send(f.ctx, message))
+		}
+		if !isSeen {
+			f.fails(client.Close(), quorate.ErrInvalidArgument)
+		}
+		f.ok(client.Close())
+	}
+	f.equal(len(f.read(f.name)), 200)
 }

@@ -78,7 +78,7 @@ func (c *Client) Gather(ctx context.Context, name string, request Payload, wait 
 }
 
 // Serve answers the requests of a name until ctx ends. It then answers those that have arrived, and returns nil. When
-// its connection breaks, it continues at another node. Once it has been ready, it waits out any outage.
+// its connection breaks, it continues at another node. It waits out outages.
 func (c *Client) Serve(ctx context.Context, name string, handler RequestHandler, options ...HandlerOption) error {
 	settings, err := handlerSettingsWith(options)
 	if err == nil {
@@ -124,7 +124,7 @@ type replier struct {
 func (r *replier) run(stop context.Context) *Error {
 	var outage outageLog
 	for r.failingSince = time.Now(); stop.Err() == nil; {
-		mayWait, timeout := r.wasReady || r.waitsOutOutages, r.client.requestTimeout
+		mayWait, timeout := r.wasReady || r.client.waitsOutOutages(r.handlerSettings), r.client.requestTimeout
 		if mayWait {
 			timeout = outageQuiet
 		}

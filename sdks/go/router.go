@@ -22,7 +22,7 @@ import (
 const (
 	// mapWatchers is the number of nodes whose cluster maps are watched. If one hangs, the other reports the failover.
 	mapWatchers = 2
-	// startupGrace is how long Connect retries while no node accepts a connection.
+	// startupGrace is how long a client that has never reached a node retries while none accepts a connection.
 	startupGrace     = 3 * time.Second
 	responseBytesMax = 32 << 20
 )
@@ -49,6 +49,7 @@ type node struct {
 	conn      *grpc.ClientConn
 	isWatched bool
 	isForeign bool // The node belongs to another cluster.
+	liveness
 }
 
 // topicRef names a topic. The id distinguishes it from a recreated topic of the same name.
@@ -131,9 +132,7 @@ func (r *router) start(ctx context.Context) *Error {
 		case first.err == nil:
 			r.learnClusterID(first.headers)
 			r.merge(first.cluster)
-			for range mapWatchers {
-				go r.watch()
-			}
+			r.startWatchers()
 			r.awaitConnections(ctx)
 			return nil
 		case !first.err.retryable || first.err.Reason == ErrUnauthenticated:
@@ -190,6 +189,7 @@ func (r *router) dial(address string) error {
 		return err
 	}
 	n := &node{address: address, conn: conn}
+	n.answering, n.stopAnswering = context.WithCancel(context.Background())
 	r.nodes = append(r.nodes, n)
 	go func() {
 		for state := conn.GetState(); state != connectivity.Shutdown; state = conn.GetState() {
@@ -226,7 +226,7 @@ func (r *router) nodeAt(address string) *node {
 }
 
 func (n *node) isUp() bool {
-	return n != nil && !n.isForeign && n.conn.GetState() == connectivity.Ready
+	return n != nil && !n.isForeign && !n.isSilent.Load() && n.conn.GetState() == connectivity.Ready
 }
 
 func (r *router) notify() {
@@ -239,6 +239,12 @@ func (r *router) changed() <-chan struct{} {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.change
+}
+
+func (r *router) startWatchers() {
+	for range mapWatchers {
+		go r.watch()
+	}
 }
 
 // watch follows the cluster map of one node after another, until the client is closed.
@@ -313,6 +319,7 @@ func (r *router) merge(cluster *pb.ClusterMap) bool {
 			}
 		}
 		reported[topic.Name] = view
+		r.probeFormerLeaders(r.topics[topic.Name], view)
 	}
 	older := reported
 	if cluster.GetVersion() >= r.version {
@@ -380,6 +387,7 @@ func (r *router) pick(p *partitionRef) (route, bool) {
 
 // await waits until pick finds a node.
 func (r *router) await(ctx context.Context, p *partitionRef) (route, *Error) {
+	var absent <-chan time.Time
 	for {
 		changed := r.changed()
 		if found, ok := r.pick(p); ok {
@@ -388,14 +396,25 @@ func (r *router) await(ctx context.Context, p *partitionRef) (route, *Error) {
 		if err, isEverywhere := r.mismatch(); isEverywhere {
 			return route{}, err
 		}
+		if absent == nil && !r.hasMap() {
+			absent = time.After(startupGrace)
+		}
 		select {
 		case <-changed:
+		case <-absent:
+			return route{}, r.noConnection()
 		case <-r.client.ctx.Done():
 			return route{}, clientClosed()
 		case <-ctx.Done():
 			return route{}, contextError(ctx, r.noConnection())
 		}
 	}
+}
+
+func (r *router) hasMap() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.topics != nil
 }
 
 func (r *router) noConnection() *Error {

@@ -157,7 +157,7 @@ func checkViolations(f *fixture, batchSize int, hasIDs, pauses bool) {
 		case wrongFields[i] != "":
 			f.violates(err, wrongFields[i])
 			hasFailed[key] = true
-		case pauses && hasFailed[key]:
+		case (pauses || err != nil) && hasFailed[key]: // Without the option, only buffered messages fail.
 			f.fails(err, quorate.ErrKeyPaused)
 		default:
 			f.ok(err)

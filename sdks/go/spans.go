@@ -1,7 +1,10 @@
 package quorate
 
 import (
+	"cmp"
 	"context"
+
+	"example.com/quorate/sdks/go/internal/spanname"
 )
 
 // Span describes an operation for [WithSpans].
@@ -10,13 +13,35 @@ type Span struct {
 	Operation string
 	// Destination is a topic, or the name of a request or of a saga's step.
 	Destination string
+	// Handler is the task or event of a bus, or the name from [WithHandlerName].
+	Handler string
 	// These are set where a consumer has them.
 	Subscription, MessageID string
 	Attempt                 int
 }
 
-// Name returns the span's name by OpenTelemetry's conventions, such as "process orders".
-func (s Span) Name() string { return s.Operation + " " + s.Destination }
+// Name returns the span's name, such as "process charge" for a task, and "process orders" for a topic's message.
+func (s Span) Name() string { return s.Operation + " " + cmp.Or(s.Handler, s.Destination) }
+
+// Attributes returns the span's attributes by OpenTelemetry's conventions for messaging. Each is a string or an int.
+func (s Span) Attributes() map[string]any {
+	attributes := map[string]any{
+		"messaging.system":           "quorate",
+		"messaging.operation.type":   s.Operation,
+		"messaging.operation.name":   s.Operation,
+		"messaging.destination.name": s.Destination,
+	}
+	if s.Subscription != "" {
+		attributes["messaging.destination.subscription.name"] = s.Subscription
+	}
+	if s.MessageID != "" {
+		attributes["messaging.message.id"] = s.MessageID
+	}
+	if s.Attempt > 0 {
+		attributes["messaging.quorate.delivery_attempt"] = s.Attempt
+	}
+	return attributes
+}
 
 // IsProducer reports whether the span sends something.
 func (s Span) IsProducer() bool { return s.Operation == "send" }
@@ -37,5 +62,5 @@ func (c *Client) StartSpan(ctx context.Context, span Span) (_ context.Context, e
 }
 
 func (c *Client) startSend(ctx context.Context, destination string) (context.Context, func(error)) {
-	return c.StartSpan(ctx, Span{Operation: "send", Destination: destination})
+	return c.StartSpan(ctx, Span{Operation: "send", Destination: destination, Handler: spanname.Of(ctx)})
 }

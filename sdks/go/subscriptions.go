@@ -90,9 +90,15 @@ func Paused() SubscriptionOption {
 	return subscriptionField("paused", func(s *pb.Subscription) { s.Paused = true })
 }
 
-// Ordered makes a new subscription deliver the messages of each ordering key in order.
+// Ordered makes [Client.EnsureSubscription] fail if the subscription exists and is unordered. A new subscription is
+// ordered without this option too: it delivers the messages of each ordering key in order.
 func Ordered() SubscriptionOption {
 	return subscriptionField("ordered", func(s *pb.Subscription) { s.Ordered = true })
+}
+
+// Unordered makes a new subscription deliver the messages of an ordering key concurrently, in any order.
+func Unordered() SubscriptionOption {
+	return subscriptionField("ordered", func(s *pb.Subscription) { s.Ordered = false })
 }
 
 // StartingAt sets where a new subscription starts. Without it, the subscription gets new messages. In a queue, it also
@@ -121,7 +127,7 @@ func (c *Client) subscriptionService() pb.SubscriptionServiceClient {
 func (c *Client) CreateSubscription(
 	ctx context.Context, name, topic string, options ...SubscriptionOption,
 ) (*pb.Subscription, error) {
-	request, _ := subscriptionWith(name, topic, options)
+	request, _ := subscriptionWith(name, topic, append([]SubscriptionOption{Ordered()}, options...))
 	response, err := c.subscriptionService().CreateSubscription(ctx, request)
 	return response.GetSubscription(), err
 }

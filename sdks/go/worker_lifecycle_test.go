@@ -37,7 +37,7 @@ func TestClosingTheClientEndsWorkersThatWaitOutOutages(t *testing.T) {
 	f.topic()
 	f.subscribe()
 	ready, ended := make(chan bool, 2), make(chan error, 3)
-	options := []quorate.HandlerOption{quorate.WaitOutOutages(), quorate.OnReady(func() { ready <- true })}
+	options := []quorate.HandlerOption{quorate.OnReady(func() { ready <- true })}
 	handle := func(context.Context, *quorate.Delivery) error { return nil }
 	go func() { ended <- f.client.Consume(f.ctx, f.name, handle, options...) }()
 	go func() { ended <- f.client.Serve(f.ctx, f.name, echo, options...) }()

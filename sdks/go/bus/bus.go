@@ -12,10 +12,10 @@ import (
 	"fmt"
 	"log/slog"
 	"regexp"
-	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	quorate "example.com/quorate/sdks/go"
 	pb "example.com/quorate/sdks/go/quoratev1"
@@ -31,26 +31,25 @@ type Bus struct {
 	name, service string
 	ctx           context.Context // Ends with Close.
 	cancel        context.CancelFunc
+	working       context.Context // Ends once Close has waited for the handlers.
+	abandon       context.CancelFunc
 	workers       sync.WaitGroup
 	starting      sync.Mutex // Held during Start.
 	sagas         pb.SagaServiceClient
-	hasSagas      atomic.Bool   // The topic of the sagas is known to exist.
 	waiting       chan struct{} // Has an item for each call that waits for the end of a saga.
-	checks        taskChecks
+	joins         joinCache
 
 	mu         sync.Mutex
 	handlers   []*handler
-	publishers map[kind]*quorate.Publisher
-	unfinished []error // The errors of handlers that didn't stop cleanly.
+	middleware []Middleware
+	publishers map[string]*quorate.Publisher // By topic.
+	unfinished []error                       // The errors of handlers that didn't stop cleanly.
 }
 
 type settings struct {
-	concurrency            int
-	attempts, partitions   uint32
-	backoffMin, backoffMax time.Duration
-	shutdownTimeout        time.Duration
-	orderedTasks           []string
-	waitsOutOutages        bool
+	concurrency     int
+	shutdownTimeout time.Duration
+	defaults        *pb.BusDefaults
 }
 
 // Option configures a [Bus]. Topics and subscriptions that exist keep their settings.
@@ -60,44 +59,46 @@ type Option func(*settings)
 func WithConcurrency(calls int) Option { return func(s *settings) { s.concurrency = calls } }
 
 // WithAttempts sets the attempts after which an event or task goes to the topic BUS.failed. The default is 5.
-func WithAttempts(attempts uint32) Option { return func(s *settings) { s.attempts = attempts } }
-
-// WithBackoff sets the pause between attempts. It doubles from minimum to maximum: by default 0.1 s and 1 min.
-func WithBackoff(minimum, maximum time.Duration) Option {
-	return func(s *settings) { s.backoffMin, s.backoffMax = minimum, maximum }
+func WithAttempts(attempts uint32) Option {
+	return func(s *settings) { s.defaults.Attempts = attempts }
 }
 
-// WithOrderedTasks runs the tasks of these names in order for each [WithKey], one at a time. Give it to senders and
-// workers alike: if a task's subscription exists without order, they fail with [quorate.ErrSubscriptionExists].
-func WithOrderedTasks(names ...string) Option {
-	return func(s *settings) { s.orderedTasks = append(s.orderedTasks, names...) }
+// WithBackoff sets the backoff between attempts. It doubles from minimum to maximum: by default 1 s and 10 min.
+func WithBackoff(minimum, maximum time.Duration) Option {
+	return func(s *settings) { s.defaults.RetryPolicy = exponential(minimum, maximum) }
+}
+
+// WithResultRetention sets how long the result of a [Task] is kept. The default is a day.
+func WithResultRetention(retention time.Duration) Option {
+	return func(s *settings) { s.defaults.ResultRetention = durationpb.New(retention) }
 }
 
 // WithPartitions sets the number of partitions of each topic. The default is 1.
-func WithPartitions(count uint32) Option { return func(s *settings) { s.partitions = count } }
+func WithPartitions(count uint32) Option { return func(s *settings) { s.defaults.Partitions = count } }
 
 // WithShutdownTimeout sets how long [Bus.Close] waits for running handlers. The default is 30 s.
 func WithShutdownTimeout(timeout time.Duration) Option {
 	return func(s *settings) { s.shutdownTimeout = timeout }
 }
 
-// WaitOutOutages makes [Open] and [Bus.Start] wait for the cluster until their contexts end. Handlers that have started
-// always wait.
-func WaitOutOutages() Option { return func(s *settings) { s.waitsOutOutages = true } }
+// WaitOutOutages has no effect.
+//
+// Deprecated: [Bus.Start] always waits for the cluster, until its context ends.
+func WaitOutOutages() Option { return func(*settings) {} }
 
-// Open opens a bus, and creates its topics if they are missing. The services of one system use the same bus name. The
-// instances of one service use the same service name, and share its events. A new topic of tasks is a queue, if the
-// cluster has queues.
-func Open(ctx context.Context, client *quorate.Client, name, service string, options ...Option) (*Bus, error) {
+// Open opens a bus. It makes no call: the broker creates topics and subscriptions when they are first needed. The
+// services of one system use the same bus name. The instances of one service use the same service name, and share its
+// events.
+func Open(_ context.Context, client *quorate.Client, name, service string, options ...Option) (*Bus, error) {
 	b := &Bus{
-		settings:   settings{8, 5, 1, 100 * time.Millisecond, time.Minute, 30 * time.Second, nil, false},
+		settings:   settings{concurrency: 8, shutdownTimeout: 30 * time.Second, defaults: &pb.BusDefaults{}},
 		client:     client,
 		log:        client.Logger().With("bus", name),
 		sagas:      pb.NewSagaServiceClient(client.Conn()),
 		waiting:    make(chan struct{}, waitingMax),
 		name:       name,
 		service:    service,
-		publishers: map[kind]*quorate.Publisher{},
+		publishers: map[string]*quorate.Publisher{},
 	}
 	for _, option := range options {
 		option(&b.settings)
@@ -112,19 +113,9 @@ func Open(ctx context.Context, client *quorate.Client, name, service string, opt
 	if err := cmp.Or(checkName(name), checkName(service)); err != nil {
 		return nil, err
 	}
-	if err := b.prepare(ctx, func() error { return b.ensureTopics(ctx) }); err != nil {
-		return nil, err
-	}
-	b.ctx, b.cancel = context.WithCancel(context.Background())
+	b.working, b.abandon = context.WithCancel(context.Background())
+	b.ctx, b.cancel = context.WithCancel(b.working)
 	return b, nil
-}
-
-// prepare makes calls of Open or Start. With [WaitOutOutages], it repeats them during an outage.
-func (b *Bus) prepare(ctx context.Context, calls func() error) error {
-	if !b.waitsOutOutages {
-		return calls()
-	}
-	return b.client.RetryDuringOutage(ctx, calls)
 }
 
 func failure(reason quorate.Reason, format string, args ...any) error {
@@ -141,18 +132,6 @@ func checkName(name string) error {
 
 func closed() error { return failure(quorate.ErrClientClosed, "the bus is closed") }
 
-func (b *Bus) ensureTopics(ctx context.Context) error {
-	partitions := quorate.WithPartitions(b.partitions)
-	for _, topic := range []string{"events", "failed"} {
-		if err := b.client.EnsureTopic(ctx, b.name+"."+topic, partitions); err != nil {
-			return err
-		}
-	}
-	// A queue keeps a task even while it has no subscription. A task's state can be looked up for seven days.
-	kept := quorate.WithAcknowledgedRetention(7 * 24 * time.Hour)
-	return b.client.EnsureTopic(ctx, b.topic(task), partitions, quorate.WithQueue(true), kept)
-}
-
 // kind is the kind of a handler. For an event or task, it is also the attribute that names a message's handler.
 type kind string
 
@@ -164,38 +143,8 @@ const (
 	compensation kind = "compensation"
 )
 
-func (b *Bus) topic(k kind) string { return b.name + "." + string(k) + "s" }
-
-// ensureSubscription creates the subscription of an event or task unless it exists, and returns its name. It
-// asks the broker every time: outside a queue, a task that is published while its subscription is missing would never
-// be delivered.
-func (b *Bus) ensureSubscription(
-	ctx context.Context, k kind, name string, own ...quorate.SubscriptionOption,
-) (string, error) {
-	subscription := b.name + ".task." + name
-	if k == event {
-		subscription = b.name + "." + b.service + ".on." + name
-	}
-	options := append([]quorate.SubscriptionOption{
-		quorate.WithFilter(fmt.Sprintf("attributes.%s == %q", k, name)),
-		quorate.WithDeadLetters(b.name+".failed", b.attempts),
-		quorate.WithBackoff(b.backoffMin, b.backoffMax),
-	}, own...)
-	if k == task && slices.Contains(b.orderedTasks, name) {
-		options = append(options, quorate.Ordered())
-	}
-	ensure := func() error { return b.client.EnsureSubscription(ctx, subscription, b.topic(k), options...) }
-	err := ensure()
-	if errors.Is(err, quorate.ErrTopicNotFound) {
-		if err = b.ensureTopics(ctx); err == nil {
-			err = ensure()
-		}
-	}
-	return subscription, err
-}
-
 // Start starts the handlers that were registered since the last call. When it returns, requests and messages reach
-// them. They run until [Bus.Close]; ctx limits only the start.
+// them. It waits out an outage until ctx ends. The handlers run until [Bus.Close].
 func (b *Bus) Start(ctx context.Context) error {
 	b.starting.Lock()
 	defer b.starting.Unlock()
@@ -204,7 +153,7 @@ func (b *Bus) Start(ctx context.Context) error {
 	b.mu.Unlock()
 	for _, h := range handlers {
 		if !h.isStarted {
-			if err := b.prepare(ctx, func() error { return b.start(ctx, h) }); err != nil {
+			if err := b.start(ctx, h); err != nil {
 				return err
 			}
 			h.isStarted = true
@@ -268,7 +217,8 @@ func (b *Bus) run(ctx context.Context, h *handler, ready func()) error {
 	}
 	options := []quorate.HandlerOption{
 		quorate.WithConcurrency(*h.concurrency),
-		quorate.WithPrefetch(*h.concurrency*4, 64<<20), // More would withhold work from idle processes.
+		quorate.WithHandlerName(h.name),
+		quorate.WaitOutOutages(),
 		quorate.WithShutdownTimeout(b.shutdownTimeout),
 	}
 	if h.timeout != nil {
@@ -278,16 +228,13 @@ func (b *Bus) run(ctx context.Context, h *handler, ready func()) error {
 	if h.kind == request {
 		return b.client.Serve(ctx, b.name+"."+h.name, h.answer, options...)
 	}
-	subscription, err := b.ensureSubscription(ctx, h.kind, h.name, b.retries(h)...)
-	if err == nil {
-		err = b.applyRetries(ctx, h, subscription)
-	}
+	subscription, err := b.joinAsHandler(ctx, h)
 	if errors.Is(err, quorate.ErrCanceled) {
 		return nil
 	} else if err != nil {
 		return err
 	}
-	return b.client.Consume(ctx, subscription, h.handle, append(options, quorate.WaitOutOutages())...)
+	return b.client.Consume(ctx, subscription, h.handle, options...)
 }
 
 // Close stops accepting work, and waits for running handlers, which can still send. It leaves the client open.
@@ -296,6 +243,7 @@ func (b *Bus) Close() error {
 	b.cancel()
 	b.mu.Unlock()
 	b.workers.Wait()
+	b.abandon()
 	b.mu.Lock()
 	publishers, failures := b.publishers, b.unfinished
 	b.publishers, b.unfinished = nil, nil

@@ -1,7 +1,6 @@
 package bus
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"time"
@@ -38,7 +37,7 @@ func Timeout(timeout time.Duration) HandlerOption {
 }
 
 // Attempts sets the attempts of an event or task, 1 to 1,000. Unlike [WithAttempts], it also changes a subscription
-// that exists, when the handler starts.
+// that exists, when the handler starts. Without the permission for that, the handler logs a warning, and runs.
 func Attempts(attempts uint32) HandlerOption {
 	return func(s *handlerSettings) { s.attempts = &attempts }
 }
@@ -84,51 +83,22 @@ func (h *handler) checkSettings() error {
 	return nil
 }
 
-// retries returns the handler's own settings for its subscription.
-func (b *Bus) retries(h *handler) (options []quorate.SubscriptionOption) {
-	if h.attempts != nil {
-		options = append(options, quorate.WithDeadLetters(b.name+".failed", *h.attempts))
-	}
+// retryPolicy returns the handler's own policy, or nil.
+func (h *handler) retryPolicy() *pb.RetryPolicy {
 	if h.backoff != nil {
-		options = append(options, quorate.WithBackoff(h.backoff[0], h.backoff[1]))
+		return exponential(h.backoff[0], h.backoff[1])
 	}
-	if h.pauses != nil {
-		options = append(options, quorate.WithPauses(h.pauses...))
-	}
-	return options
-}
-
-// applyRetries updates a subscription only if it differs from the handler's settings, because that needs a permission.
-func (b *Bus) applyRetries(ctx context.Context, h *handler, subscription string) error {
-	options := b.retries(h)
-	if options == nil {
+	if h.pauses == nil {
 		return nil
 	}
-	request := &pb.GetSubscriptionRequest{Name: subscription, WithoutStatus: true}
-	response, err := pb.NewSubscriptionServiceClient(b.client.Conn()).GetSubscription(ctx, request)
-	if err != nil {
-		return err
+	explicit := &pb.RetryPolicy_Explicit{}
+	for _, pause := range h.pauses {
+		explicit.Pauses = append(explicit.Pauses, durationpb.New(pause))
 	}
-	if h.hasRetries(response.GetSubscription()) {
-		return nil
-	}
-	// For a step, the mask names only the retry policy. That makes it apply even if it doesn't change.
-	_, err = b.client.UpdateSubscription(ctx, subscription, options...)
-	return err
+	return &pb.RetryPolicy{Backoff: &pb.RetryPolicy_Explicit_{Explicit: explicit}}
 }
 
-// hasRetries reports whether the handler's own settings are in effect in its subscription.
-func (h *handler) hasRetries(found *pb.Subscription) bool {
-	exponential := found.GetRetryPolicy().GetExponential()
-	backoff := [2]time.Duration{exponential.GetMinimum().AsDuration(), exponential.GetMaximum().AsDuration()}
-	isSame := func(stored *durationpb.Duration, pause time.Duration) bool { return stored.AsDuration() == pause }
-	switch {
-	case h.attempts != nil && *h.attempts != found.GetDeadLetterPolicy().GetMaxDeliveryAttempts():
-		return false
-	case h.backoff != nil && (exponential == nil || *h.backoff != backoff):
-		return false
-	case h.pauses != nil && !slices.EqualFunc(found.GetRetryPolicy().GetExplicit().GetPauses(), h.pauses, isSame):
-		return false
-	}
-	return h.step == nil || found.GetRetriesSteps()
+func exponential(minimum, maximum time.Duration) *pb.RetryPolicy {
+	pauses := &pb.RetryPolicy_Exponential{Minimum: durationpb.New(minimum), Maximum: durationpb.New(maximum)}
+	return &pb.RetryPolicy{Backoff: &pb.RetryPolicy_Exponential_{Exponential: pauses}}
 }

@@ -18,6 +18,7 @@ type handler struct {
 	handle    quorate.Handler        // For an event or task.
 	answer    quorate.RequestHandler // For a request.
 	step      stepHandler            // For an action or compensation.
+	hasResult bool
 	isStarted bool
 
 	hadSlowClaim atomic.Bool // Makes the next poll for steps wait.
@@ -32,12 +33,16 @@ func RegisterRequestHandler[In, Out any](b *Bus, name string, handle func(contex
 func RegisterRequestHandlerWith[In, Out any](
 	b *Bus, name string, handle func(context.Context, In) (Out, error), options ...HandlerOption,
 ) error {
-	answer := func(ctx context.Context, request quorate.Payload) (quorate.Payload, error) {
+	answer := func(ctx context.Context, sent quorate.Payload) (quorate.Payload, error) {
 		var in In
-		if err := json.Unmarshal(request.Data, &in); err != nil {
+		if err := json.Unmarshal(sent.Data, &in); err != nil {
 			return quorate.Payload{}, fmt.Errorf("the request can't be decoded as %T: %w", in, err)
 		}
-		out, err := handle(ctx, in)
+		var out Out
+		err := b.invoke(ctx, Call{string(request), name, sent.Attributes, 1}, func(ctx context.Context) (err error) {
+			out, err = handle(ctx, in)
+			return err
+		})
 		if err != nil {
 			return quorate.Payload{}, err
 		}
@@ -57,11 +62,12 @@ func RegisterEventHandler[In any](b *Bus, name string, handle func(context.Conte
 func RegisterEventHandlerWith[In any](
 	b *Bus, name string, handle func(context.Context, In) error, options ...HandlerOption,
 ) error {
-	return b.register(&handler{kind: event, name: name, handle: decoding(handle)}, options)
+	return b.register(&handler{kind: event, name: name, handle: decoding(b, event, name, handle)}, options)
 }
 
 // RegisterTaskHandler registers a handler for the tasks of a name. Each task goes to one of the programs that have a
-// handler. An error or a panic leads to another attempt, unless [quorate.DeadLetter] wraps the error.
+// handler. An error or a panic leads to another attempt, unless [Permanent] wraps the error. [quorate.RetryAfter]
+// chooses its delay.
 func RegisterTaskHandler[In any](b *Bus, name string, handle func(context.Context, In) error) error {
 	return RegisterTaskHandlerWith(b, name, handle)
 }
@@ -70,13 +76,13 @@ func RegisterTaskHandler[In any](b *Bus, name string, handle func(context.Contex
 func RegisterTaskHandlerWith[In any](
 	b *Bus, name string, handle func(context.Context, In) error, options ...HandlerOption,
 ) error {
-	return b.register(&handler{kind: task, name: name, handle: decoding(handle)}, options)
+	return b.register(&handler{kind: task, name: name, handle: decoding(b, task, name, handle)}, options)
 }
 
 type deliveryKey struct{}
 
 // DeliveryOf returns the event or task that a handler's context belongs to, or else nil. Its ID is the same in every
-// Attempt, so it can serve as an idempotency key.
+// Attempt, so it can serve as an idempotency key. It also has AttemptsLeft, and all of the message's Attributes.
 func DeliveryOf(ctx context.Context) *quorate.Delivery {
 	delivery, _ := ctx.Value(deliveryKey{}).(*quorate.Delivery)
 	return delivery
@@ -95,13 +101,15 @@ func PlannedTime(ctx context.Context) (planned time.Time, ok bool) {
 	return planned, err == nil
 }
 
-func decoding[In any](handle func(context.Context, In) error) quorate.Handler {
+func decoding[In any](b *Bus, k kind, name string, handle func(context.Context, In) error) quorate.Handler {
 	return func(ctx context.Context, delivery *quorate.Delivery) error {
 		var in In
 		if err := delivery.DecodeJSON(&in); err != nil {
 			return err
 		}
-		return handle(context.WithValue(ctx, deliveryKey{}, delivery), in)
+		call := Call{string(k), name, sendersAttributes(delivery.Attributes), delivery.Attempt}
+		ctx = context.WithValue(ctx, deliveryKey{}, delivery)
+		return b.invoke(ctx, call, func(ctx context.Context) error { return handle(ctx, in) })
 	}
 }
 

@@ -113,7 +113,7 @@ func (b *Bus) StartSaga(ctx context.Context, saga Saga, id string, input any) (e
 	if err != nil {
 		return err
 	}
-	if err := b.ensureSagas(ctx); err != nil {
+	if _, err := b.joinAsSender(ctx, pb.BusUse_BUS_USE_START_SAGAS, ""); err != nil {
 		return err
 	}
 	trace := b.client.TraceOf(ctx)
@@ -121,7 +121,15 @@ func (b *Bus) StartSaga(ctx context.Context, saga Saga, id string, input any) (e
 		Bus: b.name, Id: id, Name: saga.name, Steps: saga.steps, Input: string(message.Data), Deadline: saga.deadline,
 		Traceparent: trace["traceparent"], Tracestate: trace["tracestate"],
 	}
-	return b.change(ctx, func(ctx context.Context) error { return errorOf(b.sagas.StartSaga(ctx, request)) })
+	start := func(ctx context.Context) error { return errorOf(b.sagas.StartSaga(ctx, request)) }
+	if err = b.change(ctx, start); !isDeleted(err) {
+		return err
+	}
+	b.joins.clear()
+	if _, err := b.joinAsSender(ctx, pb.BusUse_BUS_USE_START_SAGAS, ""); err != nil {
+		return err
+	}
+	return b.change(ctx, start)
 }
 
 // ExecuteSaga starts a saga like [Bus.StartSaga], and returns its final state. If ctx ends first, the saga continues.
@@ -214,16 +222,6 @@ func (b *Bus) SkipSagaStep(ctx context.Context, seen SagaState, reason string) (
 		return err
 	})
 	return state, err
-}
-
-// ensureSagas creates the topic of the sagas unless it is known to exist.
-func (b *Bus) ensureSagas(ctx context.Context) error {
-	if b.hasSagas.Load() {
-		return nil
-	}
-	err := b.client.EnsureTopic(ctx, b.name+".sagas", quorate.WithPartitions(b.partitions), quorate.Keyed())
-	b.hasSagas.Store(err == nil)
-	return err
 }
 
 // change is repeat with the client's request timeout, unless the context has a deadline.

@@ -69,7 +69,11 @@ func RegisterActionHandlerWith[In, Out any](
 		if err != nil {
 			return "", err
 		}
-		out, err := handle(ctx, in, call)
+		var out Out
+		err = b.invoke(ctx, Call{string(action), name, nil, call.Attempt}, func(ctx context.Context) (err error) {
+			out, err = handle(ctx, in, call)
+			return err
+		})
 		if err != nil {
 			return "", err
 		}
@@ -94,7 +98,8 @@ func RegisterCompensateHandlerWith[In any](
 		if err != nil {
 			return "", err
 		}
-		return "", handle(ctx, in, call)
+		undo := func(ctx context.Context) error { return handle(ctx, in, call) }
+		return "", b.invoke(ctx, Call{string(compensation), name, nil, call.Attempt}, undo)
 	}
 	return b.register(&handler{kind: compensation, name: name, step: step}, options)
 }
@@ -108,8 +113,9 @@ func decodeInput[In any](input string) (in In, err error) {
 
 // takeSteps runs attempts of a handler until ctx ends, and then waits for the running ones.
 func (b *Bus) takeSteps(ctx context.Context, h *handler, ready func()) error {
-	first, err := b.prepareStep(ctx, h)
-	if err != nil {
+	if _, err := b.joinAsHandler(ctx, h); errors.Is(err, quorate.ErrCanceled) {
+		return nil
+	} else if err != nil {
 		return err
 	}
 	ready()
@@ -122,7 +128,22 @@ func (b *Bus) takeSteps(ctx context.Context, h *handler, ready func()) error {
 	})()
 	var running sync.WaitGroup
 	slots := make(chan struct{}, *h.concurrency)
-	start := func(tokens []string) {
+	for awaitSlot(ctx, slots) {
+		if h.hadSlowClaim.Swap(false) && !sleep(ctx, slowClaimPause) {
+			break
+		}
+		tokens, err := b.poll(working, h, min(cap(slots)-len(slots), tokensMax))
+		if errors.Is(err, quorate.ErrClientClosed) {
+			return err
+		} else if err != nil && ctx.Err() == nil {
+			b.log.Warn("quorate: a handler gets no steps", string(h.kind), h.name, "error", err)
+			if isDeleted(err) {
+				if _, err := b.joinAsHandler(ctx, h); err != nil && ctx.Err() == nil {
+					b.log.Warn("quorate: a handler can't be set up again", string(h.kind), h.name, "error", err)
+				}
+			}
+			sleep(ctx, time.Second)
+		}
 		for _, token := range tokens {
 			slots <- struct{}{}
 			running.Go(func() {
@@ -130,26 +151,6 @@ func (b *Bus) takeSteps(ctx context.Context, h *handler, ready func()) error {
 				b.attempt(working, h, token, ctx.Err() != nil)
 			})
 		}
-	}
-	start(first)
-	for awaitSlot(ctx, slots) {
-		if h.hadSlowClaim.Swap(false) && !sleep(ctx, slowClaimPause) {
-			break
-		}
-		tokens, err := b.poll(working, h, min(cap(slots)-len(slots), tokensMax), pollWait)
-		if errors.Is(err, quorate.ErrClientClosed) {
-			return err
-		} else if err != nil && ctx.Err() == nil {
-			b.log.Warn("quorate: a handler gets no steps", string(h.kind), h.name, "error", err)
-			if errors.Is(err, quorate.ErrTopicNotFound) {
-				b.hasSagas.Store(false)
-				if tokens, err = b.prepareStep(ctx, h); err != nil && ctx.Err() == nil {
-					b.log.Warn("quorate: a handler can't be set up again", string(h.kind), h.name, "error", err)
-				}
-			}
-			sleep(ctx, time.Second)
-		}
-		start(tokens)
 	}
 	finished := make(chan struct{})
 	go func() {
@@ -165,22 +166,6 @@ func (b *Bus) takeSteps(ctx context.Context, h *handler, ready func()) error {
 			b.shutdownTimeout)
 	}
 	return nil
-}
-
-// prepareStep creates the topic of the sagas if it is missing, and applies the handler's retry policy. The broker
-// creates a step's subscription at the first poll, so this may poll once, and return a token.
-func (b *Bus) prepareStep(ctx context.Context, h *handler) (tokens []string, _ error) {
-	if err := b.ensureSagas(ctx); err != nil {
-		return nil, err
-	}
-	subscription := b.name + "." + h.stepVerb() + "." + h.name
-	err := b.applyRetries(ctx, h, subscription)
-	if errors.Is(err, quorate.ErrSubscriptionNotFound) {
-		if tokens, err = b.poll(ctx, h, 1, 0); err == nil {
-			err = b.applyRetries(ctx, h, subscription)
-		}
-	}
-	return tokens, err
 }
 
 // stepVerb begins the name of the handler's step.
@@ -201,11 +186,11 @@ func awaitSlot(ctx context.Context, slots chan struct{}) bool {
 	return ctx.Err() == nil
 }
 
-func (b *Bus) poll(ctx context.Context, h *handler, most int, wait time.Duration) ([]string, error) {
+func (b *Bus) poll(ctx context.Context, h *handler, most int) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, tryTimeout)
 	defer cancel()
 	response, err := b.sagas.PollSagaSteps(ctx, &pb.PollSagaStepsRequest{
-		Bus: b.name, Step: h.stepVerb() + ":" + h.name, MaxTokens: uint32(most), Wait: durationpb.New(wait),
+		Bus: b.name, Step: h.stepVerb() + ":" + h.name, MaxTokens: uint32(most), Wait: durationpb.New(pollWait),
 		ConsumerName: b.client.ConsumerName(),
 	})
 	return response.GetTokens(), err
@@ -260,7 +245,8 @@ func (b *Bus) attempt(ctx context.Context, h *handler, token string, isStopping 
 		var err error
 		if outcome, ok := report.Outcome.(*pb.ReportSagaStepRequest_Error); ok {
 			err = errors.New(outcome.Error)
-			b.log.Warn("quorate: an attempt failed", "key", attempt.Key, "attempt", attempt.Attempt, "error", err)
+			b.log.Warn("quorate: an attempt failed", "handler", h.name, "key", attempt.Key, "attempt", attempt.Attempt,
+				"error", err)
 		}
 		endSpan(err)
 		b.report(ctx, attempt.Key, report)

@@ -13,7 +13,8 @@ import (
 // pause, run or delete the schedule, pass the result's Name to the client. The handler gets the time of each
 // occurrence from [PlannedTime].
 //
-// Of the options, a schedule can have [WithPriority] and [WithKey]. The others fail with [quorate.ErrInvalidArgument].
+// Of the options, a schedule can have [WithPriority], [WithKey] and [WithAttributes]. The others fail with
+// [quorate.ErrInvalidArgument].
 func (b *Bus) ScheduleTask(
 	ctx context.Context, schedule, name string, payload any, timing quorate.Timing, options ...TaskOption,
 ) (*pb.Schedule, error) {
@@ -21,11 +22,12 @@ func (b *Bus) ScheduleTask(
 	if err := cmp.Or(checkName(schedule), err); err != nil {
 		return nil, err
 	}
-	if _, err := b.ensureSubscription(ctx, task, name); err != nil {
+	joined, err := b.join(ctx, &pb.JoinBusRequest{Use: pb.BusUse_BUS_USE_SUBMIT_TASK, Name: name})
+	if err != nil {
 		return nil, err
 	}
 	return b.client.PutSchedule(ctx, quorate.ScheduleSpec{
-		Name: b.name + ".schedule." + schedule, Topic: b.topic(task), Timing: timing, Message: message,
+		Name: b.name + ".schedule." + schedule, Topic: joined.Topic, Timing: timing, Message: message,
 	})
 }
 

@@ -10,5 +10,5 @@ import (
 // fields to make up more, such as Attempt. A transaction can't acknowledge it.
 func NewDelivery(message quorate.Message) *quorate.Delivery {
 	received := quorate.ReceivedMessage{Message: message, ID: "fake", Topic: "fake", PublishTime: time.Now()}
-	return &quorate.Delivery{ReceivedMessage: received, Attempt: 1}
+	return &quorate.Delivery{ReceivedMessage: received, Attempt: 1, AttemptsLeft: quorate.UnlimitedAttempts}
 }

@@ -28,7 +28,7 @@ func main() {
 		call(ctx, must(time.ParseDuration(os.Args[2]+"s")))
 		return
 	}
-	client := must(quorate.ConnectFromEnv(ctx, quorate.WaitForCluster()))
+	client := must(quorate.ConnectFromEnv(ctx))
 	defer client.Close()
 	roles[os.Args[1]](ctx, client, os.Args[2:])
 }

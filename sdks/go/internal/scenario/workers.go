@@ -19,7 +19,7 @@ const stall = 40 * time.Second
 
 func work(ctx context.Context, client *quorate.Client, arguments []string) {
 	concurrency := must(strconv.Atoi(arguments[1]))
-	options := []quorate.HandlerOption{quorate.WithConcurrency(concurrency), quorate.WaitOutOutages()}
+	options := []quorate.HandlerOption{quorate.WithConcurrency(concurrency)}
 	for _, limit := range arguments[2:] {
 		options = append(options, quorate.WithHandlerTimeout(must(time.ParseDuration(limit+"s"))))
 		options = append(options, quorate.WithSpareSlots(1))
@@ -67,7 +67,7 @@ func perform(ctx context.Context, client *quorate.Client, job *quorate.Delivery)
 }
 
 func serve(ctx context.Context, client *quorate.Client, arguments []string) {
-	b := must(bus.Open(ctx, client, arguments[0], "scenario", bus.WaitOutOutages()))
+	b := must(bus.Open(ctx, client, arguments[0], "scenario"))
 	check(bus.RegisterRequestHandler(b, "echo", func(_ context.Context, data string) (string, error) {
 		return data, nil
 	}))
