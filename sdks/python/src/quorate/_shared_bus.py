@@ -8,7 +8,7 @@ from ._blocking import Client
 from ._bus import Bus
 from ._store import Store
 
-_CLIENT_OPTIONS = ("servers", "key", "key_file", "tls", "timeout", "consumer_name")
+CLIENT_OPTIONS = ("servers", "key", "key_file", "tls", "timeout", "consumer_name")
 
 
 @dataclass(frozen=True)
@@ -23,22 +23,14 @@ class SharedBus:
 _opened: list[SharedBus] = []
 
 
-def check_options(setting: str, options: Mapping[str, Any], own: tuple[str, ...]) -> str | None:
-    """Describes an option that is neither the client's nor one of `own`."""
-    known = sorted((*_CLIENT_OPTIONS, *own))
-    if unknown := options.keys() - known:
-        return f"{setting} has the unknown option {min(unknown)!r}; the options are {', '.join(known)}"
-    return None
-
-
 def shared_bus(name: str, service: str, options: Mapping[str, Any]) -> SharedBus:
     """Django and Celery create a backend for each thread. Those with equal settings share their connections."""
     for opened in _opened:
         if (opened.name, opened.options) == (name, options):
             return opened
 
-    client = Client(**{option: value for option, value in options.items() if option in _CLIENT_OPTIONS})
-    bus_options = {option: value for option, value in options.items() if option not in _CLIENT_OPTIONS}
+    client = Client(**{option: value for option, value in options.items() if option in CLIENT_OPTIONS})
+    bus_options = {option: value for option, value in options.items() if option not in CLIENT_OPTIONS}
     bus = client.bus(name, service, **bus_options)
     # If two threads get here at once, later calls find the first one's. A lock could be inherited by a fork while held.
     _opened.append(opened := SharedBus(name, dict(options), client, bus, client.store(f"{name}.results")))

@@ -23,11 +23,12 @@ from celery.exceptions import ImproperlyConfigured
 from kombu.exceptions import OperationalError
 from kombu.transport import virtual
 from kombu.utils import json as kombu_json
+lazy from celery.worker.state import maybe_shutdown
 
 from . import __version__, v1
 from ._delivery import Delivery
 from ._errors import QuorateError, logger
-from ._shared_bus import SharedBus, check_options, shared_bus
+from ._shared_bus import CLIENT_OPTIONS, SharedBus, shared_bus
 from ._subscriber import Subscriber
 
 __all__ = ["Backend", "Transport"]
@@ -47,9 +48,9 @@ def _open(url: str | None, options: Mapping[str, Any]) -> SharedBus:
     scheme, _, name = (url or "").rstrip("/").partition("://")
     if scheme != "quorate" or not name:
         raise ImproperlyConfigured("Quorate's URL must name a bus, such as quorate://shop")
-    if problem := check_options("broker_transport_options", options, ("attempts", "partitions")):
-        raise ImproperlyConfigured(problem)
-    return shared_bus(name, "celery", {"attempts": _ATTEMPTS, **options})
+    # Kombu keeps options of its own in the same mapping.
+    ours = {option: options[option] for option in (*CLIENT_OPTIONS, "attempts", "partitions") if option in options}
+    return shared_bus(name, "celery", {"attempts": _ATTEMPTS, **ours})
 
 
 def _task_name(queue: str) -> str:
@@ -139,8 +140,13 @@ class _Channel(virtual.Channel):
                     self.qos.ack(delivery_tag)
                 callback(message)
 
+        def join() -> str:
+            # Celery's signal handlers only set a flag, and a worker that waits for the cluster must be able to stop.
+            maybe_shutdown()
+            return _join(self._shared, queue)
+
         subscriber = self._shared.client.subscriber(
-            _through_outages(lambda: _join(self._shared, queue)),
+            _through_outages(join),
             outstanding_messages=min(self.qos.prefetch_count or _PREFETCH_MAX, _PREFETCH_MAX),
             extend_for=_EXTEND_SECONDS,
         )

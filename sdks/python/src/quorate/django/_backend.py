@@ -17,10 +17,10 @@ from .. import v1
 from .._errors import QuorateError
 from .._message_status import MessageStatus
 from .._payload import from_json
-from .._shared_bus import SharedBus, check_options, shared_bus
+from .._shared_bus import CLIENT_OPTIONS, SharedBus, shared_bus
 from ._record import Record, attempts_key, bus_task_name, declared_task
 
-_BUS_OPTIONS = ("attempts", "retry", "partitions", "result_retention", "shutdown_timeout")
+_OPTIONS = ("bus", "attempts", "retry", "partitions", "result_retention", "shutdown_timeout", *CLIENT_OPTIONS)
 # Django's lowest priority for each of Quorate's from 1 to 9. The steps are finest around the default, which is 0.
 _PRIORITY_STEPS = (-50, -10, -1, 0, 1, 2, 10, 50, 100)
 _NOT_FOUND = ("INVALID_ARGUMENT", "MESSAGE_NOT_FOUND", "TOPIC_NOT_FOUND", "SUBSCRIPTION_NOT_FOUND")
@@ -32,7 +32,8 @@ class Backend(BaseTaskBackend):
     `OPTIONS` needs `bus`, the bus's name. It may have the arguments of `quorate.Client`, which by default reads the
     environment, and these of `client.bus`: `attempts`, `retry`, `partitions`, `result_retention`, `shutdown_timeout`.
 
-    Django's priorities fall into ten classes, which begin at -100, -50, -10, -1, 0, 1, 2, 10, 50 and 100.
+    Django's priorities fall into ten classes, which begin at -100, -50, -10, -1, 0, 1, 2, 10, 50 and 100. A result has
+    the last 20 errors, each with the last 10,000 characters of its traceback.
     """
 
     supports_defer = True
@@ -43,8 +44,9 @@ class Backend(BaseTaskBackend):
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         setting = f"TASKS[{alias!r}]['OPTIONS']"
-        if problem := check_options(setting, self.options, ("bus", *_BUS_OPTIONS)):
-            raise ImproperlyConfigured(problem)
+        if unknown := self.options.keys() - _OPTIONS:
+            known = ", ".join(_OPTIONS)
+            raise ImproperlyConfigured(f"{setting} has the unknown option {min(unknown)!r}; the options are {known}")
         if "bus" not in self.options:
             raise ImproperlyConfigured(f"{setting} needs the name of a bus, such as {{'bus': 'shop'}}")
 
