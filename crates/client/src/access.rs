@@ -24,7 +24,7 @@ pub struct Access {
 pub struct Grant {
     /// The caller, such as `key:billing`.
     pub caller: String,
-    /// `publisher`, `reader`, `subscriber`, `viewer`, `owner`, `operator`, `auditor` or `admin`.
+    /// `publisher`, `reader`, `subscriber`, `member`, `viewer`, `owner`, `operator`, `auditor` or `admin`.
     pub role: String,
     /// `*` for all topics, subscriptions and keys, `payments.*` for those that begin with `payments.`, or one name.
     pub pattern: String,

@@ -212,8 +212,8 @@ tags! {
     MetaScheduleTimes = 175 since 6;
     /// The end of an import that pauses the topic's schedules and push subscriptions, encoded like [`Tag::Meta`].
     MetaFinishPaused = 176 since 6;
-    /// A metadata command that grants or revokes the role `viewer`, encoded like [`Tag::Meta`].
-    MetaViewer = 180 since 7;
+    /// A metadata command that grants or revokes the role `viewer` or `member`, encoded like [`Tag::Meta`].
+    MetaRole = 180 since 7;
     /// A metadata command that sets the further names of a node's certificate, encoded like [`Tag::Meta`].
     MetaTlsNames = 181 since 7;
 }

@@ -52,7 +52,7 @@ use quorate_types::opaque;
 #[cfg(feature = "sagas")]
 pub use quorate_types::saga;
 pub use quorate_types::{
-    ack_id, batch, blob, ids, limits, message_id, names, partitioner, pem, period, reason, record, sabotage, text,
+    ack_id, batch, blob, bus, ids, limits, message_id, names, partitioner, pem, period, reason, record, sabotage, text,
 };
 
 pub use ack_id::AckId;

@@ -18,6 +18,7 @@
 //! | [`reason`] | the one table of errors that a caller can see |
 //! | [`sabotage`] | injected bugs that the tests must catch |
 //! | [`blob`] | the attributes that name a blob |
+//! | [`bus`] | the topics of a bus |
 //! | [`forecast`] | forecasts, and the accuracy of reported figures |
 //! | [`opaque`] | the text form of opaque ids |
 //! | [`period`] | durations and times as text |
@@ -29,6 +30,7 @@ mod access_mode;
 pub mod ack_id;
 pub mod batch;
 pub mod blob;
+pub mod bus;
 pub mod forecast;
 pub mod ids;
 pub mod limits;

@@ -68,7 +68,7 @@ const LETTER_COLUMNS = [
  * @param {Topic} topic
  */
 export const redrivable = ({ name, deadLetterSources }) =>
-  deadLetterSources.map((it) => it.name).filter((it) => can("topics.read", name) && can("subscriptions.seek", it));
+  deadLetterSources.map((it) => it.name).filter((it) => can("topics.read", name) && can("buses.join", it));
 
 /**
  * @param {string[]} subscriptions

@@ -70,6 +70,7 @@ words! {
     AccessChange "access.change" "Change the mode, all keys and all grants."
     AuditRead "audit.read" "Read the audit log."
     ClusterImport "cluster.import" "Restore backups, write mirrors and promote them."
+    BusesJoin "buses.join" "Create the subscriptions and schedules of a bus, set its retries, and redrive."
 }
 
 words! {
@@ -83,6 +84,7 @@ words! {
     Admin "admin" "Do everything."
     Auditor "auditor" "Read the audit log, and see the mode, keys and grants."
     Viewer "viewer" "See topics, subscriptions, backlogs, metrics and findings, but no messages."
+    Member "member" "Use a bus: send and handle its events, tasks, requests and sagas."
 }
 
 impl Permission {
@@ -126,6 +128,10 @@ impl Role {
             Role::Admin => true,
             Role::Auditor => matches!(permission, P::AuditRead | P::AccessGet),
             Role::Viewer => matches!(permission, P::ClusterGet | P::TopicsGet | P::SubscriptionsGet),
+            Role::Member => {
+                matches!(permission, P::BusesJoin | P::TopicsGet | P::TopicsPublish | P::TopicsRead)
+                    || Role::Subscriber.permits(permission)
+            }
         }
     }
 }

@@ -51,7 +51,7 @@ const TAG_META_ASSIGNED: u8 = Tag::MetaAssigned as u8;
 const TAG_META_SCHEDULE: u8 = Tag::MetaSchedule as u8;
 const TAG_META_SCHEDULE_TIMES: u8 = Tag::MetaScheduleTimes as u8;
 const TAG_META_FINISH_PAUSED: u8 = Tag::MetaFinishPaused as u8;
-const TAG_META_VIEWER: u8 = Tag::MetaViewer as u8;
+const TAG_META_ROLE: u8 = Tag::MetaRole as u8;
 const TAG_META_TLS_NAMES: u8 = Tag::MetaTlsNames as u8;
 const TAG_META_SKIP_IDS: u8 = Tag::MetaSkipIds as u8;
 /// Extra bytes allowed for the caller and its groups in a [`MetaCommand::Attributed`]. All of their names come from one
@@ -180,7 +180,7 @@ impl MetaCommand {
                 | TAG_META_SCHEDULE
                 | TAG_META_SCHEDULE_TIMES
                 | TAG_META_FINISH_PAUSED
-                | TAG_META_VIEWER
+                | TAG_META_ROLE
                 | TAG_META_TLS_NAMES
                 | TAG_META_SHARE_GROUP
                 | TAG_META_EXTENDED_NAME),
@@ -252,20 +252,20 @@ impl MetaCommand {
         }
     }
 
-    /// Whether a command names the role `viewer`, which only level 7 can decode.
-    fn has_viewer(&self) -> bool {
+    /// Whether a command names the role `viewer` or `member`, which only level 7 can decode.
+    fn has_level_7_role(&self) -> bool {
         let MetaCommand::Access(command) = self else { return false };
         matches!(
             command.change,
-            AccessChange::Grant { grant: Grant { role: Role::Viewer, .. }, .. }
-                | AccessChange::Revoke { role: Some(Role::Viewer), .. }
+            AccessChange::Grant { grant: Grant { role: Role::Viewer | Role::Member, .. }, .. }
+                | AccessChange::Revoke { role: Some(Role::Viewer | Role::Member), .. }
         )
     }
 
     /// The command's tag, which determines its feature level. Each new command gets a new tag.
     fn tag(&self) -> u8 {
-        if self.has_viewer() {
-            return TAG_META_VIEWER;
+        if self.has_level_7_role() {
+            return TAG_META_ROLE;
         }
         if self.has_level_5_setting() {
             return TAG_META_JOBS;

@@ -29,7 +29,8 @@ const _: () = {
         | Role::Operator
         | Role::Admin
         | Role::Auditor
-        | Role::Viewer) = it;
+        | Role::Viewer
+        | Role::Member) = it;
     }
     const fn quotas(scope: &QuotaScope, resource: Resource) {
         let (QuotaScope::Caller(_) | QuotaScope::Names(_)) = scope;

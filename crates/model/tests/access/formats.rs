@@ -54,14 +54,16 @@ fn key_and_grant_encodings_are_stable() {
     assert_eq!(ClusterMap::decode(&map.encode()).as_ref(), Ok(&map));
 }
 
-/// Golden bytes in logs. A node of feature level 6 can't decode the role, so no tag of its levels may carry it.
+/// Golden bytes in logs. A node of feature level 6 can't decode the roles, so no tag of its levels may carry them.
 #[test]
-fn the_role_viewer_has_a_stable_encoding_of_feature_level_7() {
+fn the_roles_viewer_and_member_have_a_stable_encoding_of_feature_level_7() {
     let caller = || Caller::Key("v".parse().unwrap());
     let grant = Grant { role: Role::Viewer, pattern: Pattern::parse("pay.*").unwrap() };
     let changes = [
         AccessChange::Grant { caller: caller(), grant },
         AccessChange::Revoke { caller: caller(), role: Some(Role::Viewer), pattern: None },
+        AccessChange::Grant { caller: caller(), grant: Grant { role: Role::Member, pattern: Pattern::everything() } },
+        AccessChange::Revoke { caller: caller(), role: Some(Role::Member), pattern: None },
     ];
 
     let encoded = changes.map(|change| {
@@ -76,6 +78,8 @@ fn the_role_viewer_has_a_stable_encoding_of_feature_level_7() {
     insta::assert_snapshot!(encoded.join("\n"), @r"
         b409000300017607057061792e2a
         b4090004000176010700
+        b409000300017608012a
+        b4090004000176010800
         ");
 }
 
@@ -234,6 +238,8 @@ fn the_permissions_of_each_role_are_stable() {
     assert!(
         Role::ALL.iter().all(|role| role.permits(Permission::ClusterImport) == role.permits(Permission::AccessChange))
     );
+    // Nor does `buses.join` affect changes that name no member, because every role that may grant has it.
+    assert!(Role::ALL.iter().all(|role| role.permits(Permission::BusesJoin) || !role.permits(Permission::AccessGrant)));
     let table = Role::ALL.iter().map(|role| {
         let permitted = Permission::ALL.iter().filter(|permission| role.permits(**permission));
         format!("{role}: {}", permitted.map(ToString::to_string).collect::<Vec<_>>().join(" "))
@@ -242,10 +248,11 @@ fn the_permissions_of_each_role_are_stable() {
         publisher: topics.get topics.publish
         reader: topics.get topics.read
         subscriber: subscriptions.get subscriptions.consume
-        owner: topics.get topics.create topics.update topics.delete topics.publish topics.read topics.erase subscriptions.get subscriptions.create subscriptions.update subscriptions.delete subscriptions.seek subscriptions.consume access.grant
+        owner: topics.get topics.create topics.update topics.delete topics.publish topics.read topics.erase subscriptions.get subscriptions.create subscriptions.update subscriptions.delete subscriptions.seek subscriptions.consume access.grant buses.join
         operator: topics.get subscriptions.get cluster.get cluster.operate
-        admin: topics.get topics.create topics.update topics.delete topics.publish topics.read topics.erase subscriptions.get subscriptions.create subscriptions.update subscriptions.delete subscriptions.seek subscriptions.consume cluster.get cluster.operate access.get access.grant access.change audit.read cluster.import
+        admin: topics.get topics.create topics.update topics.delete topics.publish topics.read topics.erase subscriptions.get subscriptions.create subscriptions.update subscriptions.delete subscriptions.seek subscriptions.consume cluster.get cluster.operate access.get access.grant access.change audit.read cluster.import buses.join
         auditor: access.get audit.read
         viewer: topics.get subscriptions.get cluster.get
+        member: topics.get topics.publish topics.read subscriptions.get subscriptions.consume buses.join
         ");
 }

@@ -1,7 +1,7 @@
 //! Owners of subscriptions. The broker reads and publishes for a subscription with the permissions of the caller who
 //! attached it to each topic. While access control is enforced, the subscription stops reading or publishing to a topic
 //! when that owner loses the permission. It resumes when the permission is granted again or another caller adopts the
-//! subscription.
+//! subscription. A subscription that the members of a bus share doesn't depend on the one that happened to create it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::{AccessMode, Caller, Permission};
+use crate::access::{AccessMode, Caller, Permission, Role};
 use crate::ids::{SubscriptionId, TopicId};
 use crate::meta::catalog::retired_suffix;
 use crate::meta::maps::{Measure, MeasuredMap};
@@ -140,14 +140,35 @@ impl ClusterMap {
             .as_str()
             .strip_suffix(&retired_suffix(used.topic()))
             .filter(|_| self.catalog.is_retired(used.topic()));
-        let is_allowed = |caller| {
+        let is_allowed = |caller: &Caller| {
             former
                 .into_iter()
                 .chain([topic.as_str()])
                 .any(|name| self.access.allows(caller, permission, name).is_some())
         };
         let is_revoked = !is_allowed(caller) && !group.as_ref().is_some_and(is_allowed);
-        is_revoked.then(|| Revoked { owner: caller.clone(), permission, topic: topic.clone() })
+        (is_revoked && !self.is_kept_by_members(subscription, is_allowed)).then(|| Revoked {
+            owner: caller.clone(),
+            permission,
+            topic: topic.clone(),
+        })
+    }
+
+    /// Whether a subscription has members of a bus, and delivers only to callers for which `is_allowed` holds. It then
+    /// gives nobody an access that they lack, so it needs no owner.
+    fn is_kept_by_members(&self, subscription: SubscriptionId, is_allowed: impl Fn(&Caller) -> bool) -> bool {
+        let is_pulled = !self.routes.contains_key(&subscription) && self.controls(subscription).push.is_none();
+        let Some(info) = self.subscription_by_id(subscription).filter(|_| is_pulled) else { return false };
+        let mut has_member = false;
+        for (caller, grants) in &self.access.grants {
+            for grant in grants.iter().filter(|grant| grant.pattern.matches(info.name.as_str())) {
+                if grant.role.permits(Permission::SubscriptionsConsume) && !is_allowed(caller) {
+                    return false;
+                }
+                has_member |= grant.role == Role::Member;
+            }
+        }
+        has_member
     }
 
     /// Lists all owners for a backup or a mirror.

@@ -100,8 +100,8 @@ impl KafkaSettings {
     /// Refuses retention limits that contradict the cleanup policy.
     pub(in crate::meta) fn check_retention(&self, retention: Retention) -> Result<(), MetaRejected> {
         if self.keeps_everything() && retention != Retention::UNLIMITED {
-            let why = "the topic takes no retention limit, because its Kafka setting cleanup.policy lacks `delete`; \
-                       set that to `compact,delete` first, or give `--compact` together with the limit";
+            let why = "the topic is compacted, and a limit would also remove the last message of each key; to allow \
+                       that, give `--compact` together with the limit";
             return Err(refused("retention", why.to_owned()));
         }
         Ok(())
