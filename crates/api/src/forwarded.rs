@@ -5,6 +5,7 @@ use quorate_broker::{Session, service};
 use quorate_proto::v1::access_service_server::AccessService;
 use quorate_proto::v1::archive_service_server::ArchiveService;
 use quorate_proto::v1::blob_service_server::BlobService;
+use quorate_proto::v1::bus_service_server::BusService;
 use quorate_proto::v1::cluster_service_server::ClusterService;
 use quorate_proto::v1::consumer_group_service_server::ConsumerGroupService;
 use quorate_proto::v1::diagnostics_service_server::DiagnosticsService;
@@ -227,6 +228,12 @@ forward! {
             let open = |session: Session, requests| async move { session.reply(requests).await };
             grpc::duplex(&self.broker, "Reply", request, open).await
         }
+    }
+}
+
+forward! {
+    BusService {
+        join_bus "JoinBus" (JoinBusRequest) -> JoinBusResponse;
     }
 }
 

@@ -27,6 +27,7 @@ use quorate_broker::limits::{
 use quorate_proto::v1::access_service_server::AccessServiceServer;
 use quorate_proto::v1::archive_service_server::ArchiveServiceServer;
 use quorate_proto::v1::blob_service_server::BlobServiceServer;
+use quorate_proto::v1::bus_service_server::BusServiceServer;
 use quorate_proto::v1::cluster_service_server::ClusterServiceServer;
 use quorate_proto::v1::consumer_group_service_server::ConsumerGroupServiceServer;
 use quorate_proto::v1::diagnostics_service_server::DiagnosticsServiceServer;
@@ -69,6 +70,7 @@ pub fn add_services(broker: &Arc<Broker>, routes: &mut RoutesBuilder) -> Vec<&'s
         AccessServiceServer: ADMIN_MESSAGE_BYTES,
         ArchiveServiceServer: PUBLISH_MESSAGE_BYTES,
         BlobServiceServer: 2 * quorate_model::blob::CHUNK_BYTES_MAX + ADMIN_MESSAGE_BYTES,
+        BusServiceServer: ADMIN_MESSAGE_BYTES,
         ClusterServiceServer: ADMIN_MESSAGE_BYTES,
         ConsumerGroupServiceServer: SUBSCRIPTION_MESSAGE_BYTES,
         DiagnosticsServiceServer: ADMIN_MESSAGE_BYTES,

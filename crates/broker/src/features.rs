@@ -12,6 +12,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod blobs;
+pub(crate) mod bus;
 pub(crate) mod catalog;
 pub(crate) mod diagnostics;
 pub(crate) mod erasure;

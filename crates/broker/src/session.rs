@@ -44,9 +44,9 @@ use futures::stream::BoxStream;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use quorate_consensus::Permit;
-use quorate_model::TopicName;
 use quorate_model::access::{AccessMode, Permission, Resource};
 use quorate_model::partition::commit;
+use quorate_model::{AckId, TopicName};
 use quorate_proto::internal::CommitResponse;
 
 use self::broker::Broker;
@@ -91,6 +91,8 @@ pub struct Session {
     pub(crate) routing: Routing,
     /// The permissions that were checked so far. `None` until the first operation is admitted.
     checked: Arc<Mutex<Option<Vec<Need>>>>,
+    /// A permission on a name that the caller doesn't need. See [`Session::waiving`].
+    waived: Option<(Permission, Arc<str>)>,
 }
 
 /// A request that declares the permissions it needs, and how it counts against quotas.
@@ -141,7 +143,7 @@ impl Session {
         let origin = CallOrigin { address: caller.address, name, http };
         let broker = Arc::clone(broker);
         let checked = Arc::default();
-        Self { broker, cluster, caller, connection, origin, deadline, routing, checked }
+        Self { broker, cluster, caller, connection, origin, deadline, routing, checked, waived: None }
     }
 
     /// Makes the session forward to leaders, even if its client has asked for direct routing.
@@ -228,6 +230,7 @@ impl Session {
             return Ok(Meters::default());
         }
 
+        let ask: Ask<'_> = &|needs| needs.add_except(ask, self.waived.as_ref());
         let access = &self.broker.access;
         let is_first = self.checked().is_none();
         if is_first && !admission.while_draining {
@@ -268,6 +271,18 @@ impl Session {
             self.checked().get_or_insert_default().extend(needs);
         }
         Ok(meters)
+    }
+
+    /// Returns this session for an operation that goes without one permission. The caller of this method must have
+    /// checked another permission that stands in for it.
+    pub(crate) fn waiving(&self, permission: Permission, name: &str) -> Self {
+        Self { waived: Some((permission, name.into())), ..self.clone() }
+    }
+
+    /// Whether a grant gives the caller a permission. Unlike [`Session::may`], this doesn't depend on the access mode.
+    pub(crate) fn is_granted(&self, permission: Permission, name: &str) -> bool {
+        let map = self.cluster.map.current();
+        self.caller.identities(&map).iter().any(|identity| map.access.allows(identity, permission, name).is_some())
     }
 
     fn checked(&self) -> MutexGuard<'_, Option<Vec<Need>>> {
@@ -322,10 +337,22 @@ impl Session {
         routing: Routing,
         deadline: Deadline,
     ) -> Result<CommitResponse, ApiError> {
+        self.commit_in_key_order(primary, request, &[], routing, deadline).await
+    }
+
+    /// Like [`Session::commit`], for a request that acknowledges these deliveries of an ordered subscription.
+    pub(crate) async fn commit_in_key_order(
+        &self,
+        primary: &Partition,
+        request: commit::Request,
+        ordered_acks: &[AckId],
+        routing: Routing,
+        deadline: Deadline,
+    ) -> Result<CommitResponse, ApiError> {
         let key = self.fairness_key();
         let _share =
             self.broker.access.fair_share(&key, request.bytes())?.paced(self.paced_batch(&key, request.bytes()));
-        let committed = self.broker.transactions.commit(primary, request, routing, deadline).await;
+        let committed = self.broker.transactions.commit(primary, request, ordered_acks, routing, deadline).await;
         committed.map_err(|error| self.name_backlog(error))
     }
 

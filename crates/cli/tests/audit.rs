@@ -80,7 +80,7 @@ const AUDITED: &[(&str, &str, &str, &str)] = &[
 /// RPCs that are audited, but need more set-up than this file's test has. Each commits either a command that names its
 /// caller, or an audit note.
 const AUDITED_ELSEWHERE: &[&str] =
-    &["FinishUpgrade", "MoveReplica", "RedriveDeadLetters", "RemoveNode", "RetrySaga", "SkipSagaStep"];
+    &["FinishUpgrade", "JoinBus", "MoveReplica", "RedriveDeadLetters", "RemoveNode", "RetrySaga", "SkipSagaStep"];
 
 /// RPCs that leave no audit entry, because they only move messages or change nothing. An import is audited once, by
 /// `ImportMetadata`.

@@ -2,9 +2,11 @@
 //! takes minutes.
 
 mod access;
+mod added_partitions;
 mod backlog;
 mod bad_input;
 mod bounds;
+mod bus;
 mod cluster_life;
 mod config;
 mod config_together;

@@ -1,6 +1,9 @@
 //! The permissions that a request needs, and the reasons for refusing it.
 
+use std::sync::Arc;
+
 use quorate_model::access::{Caller as Identity, Pattern, Permission, Role, subject};
+use quorate_model::bus::bus_of_schedule;
 use quorate_model::meta::catalog::{Kind, Owner};
 use quorate_model::{AUDIT_TOPIC, ClusterMap, MessageId, Reason, TopicId};
 
@@ -61,6 +64,14 @@ impl<'a> Needs<'a> {
         needs.all
     }
 
+    /// Adds the permissions that `ask` requires, except for a `waived` permission on a name.
+    pub(crate) fn add_except(&mut self, ask: impl FnOnce(&mut Self), waived: Option<&(Permission, Arc<str>)>) {
+        ask(self);
+        if let Some((permission, name)) = waived {
+            self.all.retain(|need| need.permission != *permission || need.name() != &**name);
+        }
+    }
+
     /// A permission that concerns the whole cluster.
     pub(crate) fn cluster(&mut self, permission: Permission) {
         self.all.push(Need { permission, on: On::Cluster });
@@ -97,6 +108,21 @@ impl<'a> Needs<'a> {
         let topic = self.map.schedules().get(schedule).and_then(|it| self.map.topic_by_id(it.definition.topic));
         let topics = Vec::from_iter(topic.map(|it| it.name.to_string()));
         self.on_either(permission, schedule, Permission::TopicsDelete, topics);
+    }
+
+    /// The permission to ask for in place of `permission` on a schedule: `buses.join` if the schedule submits a task of
+    /// a bus, both now and with its `new_topic`. Every role that may change schedules has that permission too.
+    pub(crate) fn for_schedule(&self, permission: Permission, schedule: &str, new_topic: Option<&str>) -> Permission {
+        let present = self.map.schedules().get(schedule).and_then(|found| self.map.topic_by_id(found.definition.topic));
+        let mut topics = present.map(|topic| topic.name.as_str()).into_iter().chain(new_topic);
+        let is_of_bus =
+            schedule.contains(".schedule.") && topics.all(|topic| bus_of_schedule(schedule, topic).is_some());
+        if is_of_bus { Permission::BusesJoin } else { permission }
+    }
+
+    /// Requires a permission on a subscription, or else membership in a bus under the subscription's name.
+    pub(crate) fn on_unless_member(&mut self, permission: Permission, subscription: &str) {
+        self.on_either(permission, subscription, Permission::BusesJoin, vec![subscription.to_owned()]);
     }
 
     /// Requires a permission on a subscription, or else the permission to publish to the message's topic. In the second

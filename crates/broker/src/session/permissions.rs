@@ -1,6 +1,7 @@
 //! The permissions that each operation needs, and how it counts against quotas.
 
 use quorate_model::access::Permission as P;
+use quorate_model::bus::BusTopic;
 use quorate_model::partition::commit::Handle;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::saga::{sagas_topic, step_subscription};
@@ -10,6 +11,7 @@ use quorate_proto::v1::test_filter_request::Source;
 
 use super::Governed;
 use crate::access::needs::Needs;
+use crate::features::bus::engine::BusNames;
 use crate::features::sagas::engine::token::Token;
 use crate::log::convert::mask::is_meant;
 
@@ -39,7 +41,7 @@ governed! {
     GetMessageStatusRequest |it, needs| needs.on_delivery(P::SubscriptionsGet, &it.subscription, &it.message_id);
     CancelMessageRequest |it, needs| needs.on_delivery(P::SubscriptionsConsume, &it.subscription, &it.message_id);
     PutScheduleRequest |it, needs| if let Some(schedule) = &it.schedule {
-        needs.on(P::SubscriptionsCreate, &schedule.name);
+        needs.on(needs.for_schedule(P::SubscriptionsCreate, &schedule.name, Some(&schedule.topic)), &schedule.name);
         needs.on(P::TopicsPublish, &schedule.topic);
     } else {
         needs.on(P::SubscriptionsCreate, "");
@@ -48,11 +50,13 @@ governed! {
     ListSchedulesRequest |it, needs| if !it.topic.is_empty() {
         needs.on(P::TopicsGet, &it.topic);
     };
-    PauseScheduleRequest (EXEMPT) |it, needs| needs.on(P::SubscriptionsUpdate, &it.name);
-    ResumeScheduleRequest |it, needs| needs.on(P::SubscriptionsUpdate, &it.name);
+    PauseScheduleRequest (EXEMPT) |it, needs| update_schedule(needs, &it.name);
+    ResumeScheduleRequest |it, needs| update_schedule(needs, &it.name);
     // The handler publishes as the caller.
-    RunScheduleRequest |it, needs| needs.on(P::SubscriptionsUpdate, &it.name);
-    DeleteScheduleRequest |it, needs| needs.on_schedule(P::SubscriptionsDelete, &it.name);
+    RunScheduleRequest |it, needs| update_schedule(needs, &it.name);
+    DeleteScheduleRequest |it, needs| {
+        needs.on_schedule(needs.for_schedule(P::SubscriptionsDelete, &it.name, None), &it.name);
+    };
     DeleteMessagesRequest |it, needs| needs.on_messages(P::TopicsErase, &it.message_ids);
     PurgeMessagesRequest |it, needs| if !is_planted(Bug::CallUnguarded) {
         needs.on(P::TopicsErase, &it.topic);
@@ -121,7 +125,7 @@ governed! {
     PauseSubscriptionRequest (EXEMPT) |it, needs| needs.on(P::SubscriptionsUpdate, &it.name);
     ResumeSubscriptionRequest |it, needs| needs.on(P::SubscriptionsUpdate, &it.name);
     // The handler also requires the permission to read the dead-letter topic.
-    RedriveDeadLettersRequest |it, needs| needs.on(P::SubscriptionsSeek, &it.name);
+    RedriveDeadLettersRequest |it, needs| needs.on_unless_member(P::SubscriptionsSeek, &it.name);
     SeekSubscriptionRequest |it, needs| needs.on(P::SubscriptionsSeek, &it.name);
     SnapshotSubscriptionRequest |it, needs| needs.on(P::SubscriptionsGet, &it.name);
     PreviewRemovalRequest |it, needs| match &it.target {
@@ -161,6 +165,8 @@ governed! {
     };
     AppendToStreamRequest (PUBLISHES) |it, needs| needs.on(P::TopicsPublish, &it.topic);
     ReadStreamRequest (READS) |it, needs| needs.on(P::TopicsRead, &it.topic);
+    // The handler requires the permissions for what it creates or changes.
+    JoinBusRequest |it, needs| on_bus(needs, it);
     StartSagaRequest (PUBLISHES) |it, needs| on_sagas(needs, &[P::TopicsPublish], &it.bus);
     // The handlers charge the deliveries and the claims.
     PollSagaStepsRequest |it, needs| on_step(needs, &it.bus, &it.step);
@@ -257,6 +263,10 @@ fn export(needs: &mut Needs<'_>) {
     needs.cluster(P::TopicsRead);
 }
 
+fn update_schedule(needs: &mut Needs<'_>, schedule: &str) {
+    needs.on(needs.for_schedule(P::SubscriptionsUpdate, schedule, None), schedule);
+}
+
 fn name(topic: &Option<v1::Topic>) -> &str {
     topic.as_ref().map(|topic| topic.name.as_str()).unwrap_or_default()
 }
@@ -273,6 +283,20 @@ fn dead_letters(needs: &mut Needs<'_>, subscription: &v1::Subscription) {
 fn destinations(needs: &mut Needs<'_>, subscription: &v1::Subscription) {
     let to = subscription.route.iter().flat_map(|route| &route.to);
     to.for_each(|to| needs.on(P::TopicsPublish, &to.topic));
+}
+
+/// Asks for the permissions of one use of a bus. The handler rejects invalid names.
+fn on_bus(needs: &mut Needs<'_>, request: &v1::JoinBusRequest) {
+    let Ok(names) = BusNames::of(request) else { return };
+    match &names.subscription {
+        Some(subscription) if !names.is_sender() => needs.on(P::SubscriptionsConsume, subscription.name.as_str()),
+        _ => needs.on(P::TopicsPublish, &names.topic.name_in(&request.bus)),
+    }
+    if request.has_result {
+        let store = BusTopic::Results.name_in(&request.bus);
+        needs.on(P::TopicsPublish, &store);
+        needs.on(P::TopicsRead, &store);
+    }
 }
 
 /// Asks for permissions on the sagas of a bus.

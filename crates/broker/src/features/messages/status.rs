@@ -47,11 +47,15 @@ pub(super) fn not_found() -> v1::MessageStatus {
     states::unknown(v1::UnknownReason::NotFound)
 }
 
+fn bus_and_task<'a>(partition: &'a Partition, record: &'a Record) -> Option<(&'a str, &'a str)> {
+    let task = record.attributes.iter().find(|(name, _)| name == "task").map(|(_, task)| task.as_str());
+    partition.topic.as_str().strip_suffix(".tasks").zip(task)
+}
+
 /// The subscription that delivers a bus's task: `BUS.task.NAME` for a message in `BUS.tasks` whose attribute `task` is
 /// `NAME`. Fails for any other message.
 fn subscription_of_task(partition: &Partition, record: &Record) -> Result<SubscriptionName, ApiError> {
-    let task = record.attributes.iter().find(|(name, _)| name == "task").map(|(_, task)| task);
-    let names = partition.topic.as_str().strip_suffix(".tasks").zip(task);
+    let names = bus_and_task(partition, record);
     let name = names.and_then(|(bus, task)| SubscriptionName::parse(&format!("{bus}.task.{task}")).ok());
     let expected = "the name of a subscription, because the message is no task of a bus";
     name.ok_or_else(|| ApiError::invalid(Reason::InvalidArgument, "subscription", "", expected))
@@ -146,12 +150,19 @@ impl Session {
             Err(error) if error.reason() == Reason::MessageNotFound => return Ok(None),
             found => found?,
         };
+        let is_task = named.is_none();
         let name = named.map_or_else(|| subscription_of_task(&partition, &record), Ok)?;
         let is_own_task = record.publisher.is_some()
             && record.publisher == self.publisher()
             && subscription_of_task(&partition, &record).is_ok_and(|own| own == name);
         self.check_asker(&partition, &name, is_own_task, permission).await?;
-        let subscription = self.cluster.subscription(name.as_str()).await?;
+        let subscription = match self.cluster.subscription(name.as_str()).await {
+            Err(error) if is_task && error.reason() == Reason::SubscriptionNotFound => {
+                self.restore_task_subscription(&partition, &record).await?;
+                self.cluster.subscription(name.as_str()).await?
+            }
+            found => found?,
+        };
         if subscription.topic != id.topic {
             return Err(ApiError::subscription_not_found(&name));
         }
@@ -159,6 +170,23 @@ impl Session {
         let matches = selector.verdict(&partition, id.offset, &record).await.may_match();
         let messages = vec![described(id.offset, &record, matches)];
         Ok(Some(StatusQuery { partition, subscription, messages, is_own_task }))
+    }
+
+    /// Creates the missing subscription of a task, as the task's sender does when it joins the bus. The queue has kept
+    /// the task, but only a subscription can show its state or cancel it.
+    async fn restore_task_subscription(&self, partition: &Partition, record: &Record) -> Result<(), ApiError> {
+        let Some((bus, task)) = bus_and_task(partition, record) else { return Ok(()) };
+        let request = v1::JoinBusRequest {
+            bus: bus.to_owned(),
+            r#use: v1::BusUse::SubmitTask.into(),
+            name: task.to_owned(),
+            ..v1::JoinBusRequest::default()
+        };
+        match self.join_bus(request).await {
+            // The caller then learns that the subscription is missing.
+            Err(error) if error.reason() == Reason::PermissionDenied => Ok(()),
+            joined => joined.map(drop),
+        }
     }
 
     /// Asks the leader for the status of each message.

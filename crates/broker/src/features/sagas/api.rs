@@ -7,7 +7,7 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `start` | starts a saga, and creates the topics and subscriptions that a bus lacks |
+//! | `start` | starts a saga, and creates the subscriptions that its steps lack |
 //! | `poll`, `token` | turn the deliveries of a step into tokens, and check those tokens |
 //! | `take`, `report` | claim an attempt, and store its outcome |
 //! | `retries` | decides whether a failed attempt counts, and the pause after it |
@@ -29,6 +29,7 @@ use std::time::Duration;
 use quorate_model::saga::{SagaError, sagas_topic, step_subscription};
 use quorate_model::{Reason, SubscriptionName, TopicName};
 
+use crate::features::bus::engine::invalid_name;
 use crate::log::convert;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -53,10 +54,6 @@ fn topic_of(bus: &str) -> Result<String, ApiError> {
 fn subscription_of(bus: &str, step: &str) -> Result<SubscriptionName, ApiError> {
     let malformed = || ApiError::invalid(Reason::InvalidArgument, "step", step, "do:ACTION or undo:COMPENSATION");
     step_subscription(bus, step).ok_or_else(malformed)?.map_err(|error| invalid_name("step", &error))
-}
-
-fn invalid_name(field: &str, error: &quorate_model::NameError) -> ApiError {
-    ApiError::new(error.reason(), format!("{field}: {error}")).with("field", &field)
 }
 
 /// The time at which a request's `wait` ends. That is early enough to answer before the deadline.

@@ -93,13 +93,15 @@ pub(crate) fn change(
     let meant = mask::meant(update_mask, &[&removing[..1], &fields, &removing[1..], &settings].concat())?;
     let is_meant = |field| meant.contains(field);
 
+    // Only a topic that was read has an id. Its sender hasn't chosen the replication factor in it.
+    let is_factor_sent_back = topic.topic_id != 0 && topic.replication_factor == Some(present.replication_factor);
     let change = TopicSettingsChange {
         deduplication_window_ms: is_meant("deduplication_window").then(|| window_ms(topic)).transpose()?,
         retention: is_meant("retention").then(|| retention(topic.retention.unwrap_or_default())).transpose()?,
         max_message_bytes: is_meant("max_message_bytes").then(|| max_message_bytes(topic)),
         labels: is_meant("labels").then(|| topic.labels.clone()),
         partitions: topic.partitions.filter(|_| is_meant("partitions")),
-        replication_factor: topic.replication_factor.filter(|_| is_meant("replication_factor")),
+        replication_factor: topic.replication_factor.filter(|_| is_meant("replication_factor") && !is_factor_sent_back),
         kafka: None,
         cleanup: None,
     };
@@ -161,6 +163,9 @@ fn changed_kafka_settings(
     let mut kafka = None;
     if is_meant("compaction") {
         kafka = Some(with_compaction(&present.kafka, topic.compaction, is_limited)?);
+    } else if is_limited && present.is_keyed && present.cleanup.compacts && present.kafka.keeps_everything() {
+        // In a key-value store, a limit can only mean that values expire.
+        kafka = Some(with_compaction(&present.kafka, wire_compaction(&present.kafka, true), is_limited)?);
     }
 
     if is_meant("set_kafka_settings") {

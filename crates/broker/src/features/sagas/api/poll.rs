@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_model::bus::BusTopic;
 use quorate_model::limits::ACK_DEADLINE_MS_MAX;
 use quorate_model::partition::subscription::deliver::Return;
 use quorate_model::partition::subscription::limited_error;
@@ -14,11 +15,11 @@ use quorate_model::saga::{NEXT, failed_topic};
 use quorate_model::{AckId, Reason, SubscriptionInfo};
 use quorate_proto::v1;
 
-use super::start::check_keyed;
 use super::store::StoredState;
 use super::{millis, subscription_of, topic_of, wait_until};
 use crate::delivery::consumers::settle::settle_at_leaders;
 use crate::delivery::dispatch::{AckAction, AckOutcome, Delivery};
+use crate::features::bus::resources::check_keyed;
 use crate::features::sagas::engine::token::Token;
 use crate::log::convert;
 use crate::platform::deadline::Deadline;
@@ -65,7 +66,7 @@ impl Session {
         }
         let until = wait_until(*wait, deadline)?;
         let found = self.cluster.topic(&topic).await?;
-        check_keyed(&found)?;
+        check_keyed(&found, BusTopic::Sagas)?;
         let subscription = self.ensure_saga_subscription(&found, &name, step).await?;
         let consumer_name = &if consumer_name.is_empty() { self.consumer_name_from("") } else { consumer_name.clone() };
         let options =
@@ -134,7 +135,7 @@ impl Poll<'_> {
     /// Moves a message that isn't a state of this step to the dead letters of the bus, with the caller's permissions.
     async fn dead_letter(&self, received: &v1::ReceivedMessage, ack_id: AckId, why: &str) -> Result<(), ApiError> {
         let topic = failed_topic(self.bus);
-        self.session.ensure_bus_topic(&topic, false).await?;
+        self.session.ensure_bus_topic(self.bus, BusTopic::Failed, &v1::BusDefaults::default()).await?;
         let mut message = received.message.clone().unwrap_or_default();
         message.attributes.insert("quorate.source_topic".to_owned(), self.topic.to_owned());
         message.attributes.insert("quorate.last_error".to_owned(), limited_error(why.to_owned()));

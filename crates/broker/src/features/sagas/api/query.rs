@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use prost::Message as _;
+use quorate_model::bus::BusTopic;
 use quorate_model::partition::streams::StreamKey;
 use quorate_model::{MessageId, Reason};
 use quorate_proto::v1;
 
-use super::start::check_keyed;
 use super::store::StoredState;
 use super::{topic_of, wait_until};
+use crate::features::bus::resources::check_keyed;
 use crate::features::sagas;
 use crate::log::convert::{self, paging};
 use crate::platform::deadline::Deadline;
@@ -89,7 +90,7 @@ impl Session {
     ) -> Result<v1::ListSagasResponse, ApiError> {
         let topic = topic_of(&request.bus)?;
         let size = paging::size_of(request.page_size)?;
-        check_keyed(&*self.cluster.topic(&topic).await?)?;
+        check_keyed(&*self.cluster.topic(&topic).await?, BusTopic::Sagas)?;
         if let Some(time) = request.changed_since {
             convert::time_ms(time, Reason::InvalidArgument, "changed_since")?;
         }

@@ -1,4 +1,4 @@
-//! Starts sagas, and creates the topics and subscriptions that a bus lacks, with the caller's permissions.
+//! Starts sagas, and creates the subscriptions that their steps lack.
 //!
 //! A *bus* is the part of an SDK that offers events, tasks, requests and sagas. Its sagas are stored in the topic
 //! `BUS.sagas`, where `BUS` is the name of the bus.
@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_model::bus::BusTopic;
 use quorate_model::limits::{ATTRIBUTE_VALUE_BYTES_MAX, TIME_MS_MAX};
 use quorate_model::partition::streams::NO_VERSION;
 use quorate_model::period::duration_text;
@@ -51,7 +52,7 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::StartSagaResponse, ApiError> {
         let v1::StartSagaRequest { bus, id, name, steps, input, deadline: after, traceparent, tracestate } = request;
-        let topic = topic_of(&bus)?;
+        topic_of(&bus)?;
         if steps.len() > STEPS_MAX {
             return Err(SagaError::StepCount(steps.len()).into());
         }
@@ -65,8 +66,7 @@ impl Session {
         let trace = trace([traceparent, tracestate])?;
         let subscriptions = subscriptions(&bus, &state)?;
 
-        let topic = self.ensure_bus_topic(&topic, true).await?;
-        check_keyed(&topic)?;
+        let topic = self.ensure_bus_topic(&bus, BusTopic::Sagas, &v1::BusDefaults::default()).await?;
         for (subscription, next) in &subscriptions {
             self.ensure_saga_subscription(&topic, subscription, next).await?;
         }
@@ -90,24 +90,12 @@ impl Session {
         Ok(v1::StartSagaResponse { created })
     }
 
-    /// Returns a topic of a bus, and creates it if it is missing.
-    pub(super) async fn ensure_bus_topic(&self, name: &str, keyed: bool) -> Result<Arc<TopicState>, ApiError> {
-        if let Some(topic) = self.cluster.find(|map| map.topic(name).cloned()).await? {
-            return Ok(topic);
-        }
-        let topic = v1::Topic { name: name.to_owned(), partitions: Some(1), keyed, ..v1::Topic::default() };
-        match self.create_topic(v1::CreateTopicRequest { topic: Some(topic), request_id: String::new() }).await {
-            Err(error) if error.reason() != Reason::TopicExists => Err(error),
-            _ => self.cluster.topic(name).await,
-        }
-    }
-
     /// Returns the subscription for the messages whose attribute `next` has this value, and creates it if it is
     /// missing.
     ///
     /// A new subscription starts before all such messages, so that unfinished sagas continue after their subscription
     /// was deleted. It also delivers states that have been superseded, which are acknowledged without any effect.
-    pub(super) async fn ensure_saga_subscription(
+    pub(crate) async fn ensure_saga_subscription(
         &self,
         topic: &TopicState,
         name: &SubscriptionName,
@@ -124,15 +112,6 @@ impl Session {
                 retry_policy: Some(v1::RetryPolicy { backoff: Some(Backoff::Exponential(redelivery)) }),
                 ..v1::Subscription::default()
             };
-            let create = |position| {
-                let subscription = Some(subscription.clone());
-                let start = Some(v1::Position { position: Some(position) });
-                self.create_subscription(v1::CreateSubscriptionRequest {
-                    subscription,
-                    start,
-                    request_id: String::new(),
-                })
-            };
 
             // The cluster map may know an offset before which no state names this step. Starting there saves filtering
             // the earlier states.
@@ -140,38 +119,19 @@ impl Session {
             let earliest = Default::default();
             let is_later = first > Offset::ZERO && topic.partition_count() == 1;
             let mut start = if is_later { Position::Offset(first.get()) } else { Position::Earliest(earliest) };
-            let created = loop {
-                match create(start).await {
+            loop {
+                match self.create_bus_subscription(subscription.clone(), Some(start)).await {
                     Err(error)
                         if error.reason() == Reason::OffsetOutOfRange && matches!(start, Position::Offset(_)) =>
                     {
                         start = Position::Earliest(earliest);
                     }
-                    created => break created,
+                    created => break created?,
                 }
-            };
-            match created {
-                Err(error) if error.reason() != Reason::SubscriptionExists => return Err(error),
-                _ => {}
             }
         }
-
-        let subscription = self.cluster.subscription(name.as_str()).await?;
-        if subscription.topic != topic.id {
-            let text =
-                format!("subscription {name} is needed for sagas, but belongs to another topic than {}", topic.name);
-            return Err(ApiError::new(Reason::SubscriptionExists, text).with("subscription", name));
-        }
-        Ok(subscription)
+        self.bus_subscription(name.as_str(), topic.name.as_str()).await
     }
-}
-
-pub(super) fn check_keyed(topic: &TopicState) -> Result<(), ApiError> {
-    if topic.id.is_keyed() {
-        return Ok(());
-    }
-    let text = format!("topic {} isn't keyed, so it can't hold sagas", topic.name);
-    Err(ApiError::new(Reason::TopicNotKeyed, text).with("topic", &topic.name))
 }
 
 /// The subscriptions that a saga needs, each with the attribute `next` of its messages.
