@@ -41,6 +41,8 @@ struct Encoder<'a> {
     trace: Option<&'a TraceContext>,
     /// The number of messages that were considered for the trace context so far. [`TRACED_MESSAGES_MAX`] limits it.
     traced: usize,
+    /// Whether the request creates a subscription.
+    subscribes: bool,
 }
 
 /// Appends a message to `output`. With `body_field`, the body is the value of that field instead of the whole message.
@@ -57,7 +59,8 @@ pub(crate) fn message(
     if let Some(name) = body_field {
         members.entry(name.to_owned()).or_default().body = sources.body;
     }
-    Encoder { output, items: 0, depth: 0, trace, traced: 0 }.fields(descriptor, &members, root)
+    let subscribes = descriptor.full_name() == "quorate.v1.CreateSubscriptionRequest";
+    Encoder { output, items: 0, depth: 0, trace, traced: 0, subscribes }.fields(descriptor, &members, root)
 }
 
 /// The members of an object by name. The last duplicate wins. An unknown name fails at once, which keeps the map small.
@@ -106,6 +109,13 @@ impl Encoder<'_> {
                 return Err(last.invalid(&FieldPath::Field(path, name), &format!("nothing beside {}", other.name())));
             }
             fields.insert(field.number(), (field, is_base64, name, sources, last));
+        }
+        // A new subscription is ordered unless the request says otherwise. A route keeps the order by itself.
+        if self.subscribes
+            && let Some(ordered) = descriptor.get_field_by_name("ordered")
+            && !fields.values().any(|(field, ..)| matches!(field.name(), "ordered" | "route"))
+        {
+            encoding::bool::encode(ordered.number(), &true, self.output);
         }
         for (field, is_base64, name, sources, last) in fields.into_values() {
             let path = FieldPath::Field(path, name);

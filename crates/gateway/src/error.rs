@@ -101,6 +101,16 @@ impl Failure {
         Self { http, accepted: None, error: Box::new(error) }
     }
 
+    /// The response to a publish that has stored none of its messages: this error, beside the result of each message.
+    pub(crate) fn with_results(self, results: &Json) -> Response<Body> {
+        let body = json!({ "error": self.error, "results": results });
+        self.into_response(false).map(|_| Body::new(Full::new(Bytes::from(format!("{body}\n")))))
+    }
+
+    pub(crate) fn status(&self) -> StatusCode {
+        self.http
+    }
+
     /// The error as a response body, or as the last object of a stream.
     pub(crate) fn json(&self) -> Json {
         json!({ "error": self.error })

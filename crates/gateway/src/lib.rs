@@ -12,6 +12,7 @@
 //! - `json`: the JSON form of messages
 //! - `encode`: encodes a JSON body as Protobuf
 //! - `request`, `response`: convert from HTTP to gRPC, and back
+//! - `publishing`: the status of a publish that has stored nothing
 //! - `stream`: streamed responses, as lines or server-sent events
 //! - `blob`: uploads and downloads, whose bodies are raw bytes
 //! - `trace`: turns `traceparent` headers into attributes
@@ -28,6 +29,7 @@ mod error;
 mod guard;
 mod json;
 mod openapi;
+mod publishing;
 mod pubsub;
 mod request;
 #[cfg(test)]

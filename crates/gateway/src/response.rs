@@ -4,17 +4,16 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Response};
 use http_body_util::{BodyExt, Full};
-use prost_reflect::{DynamicMessage, MessageDescriptor, Value};
+use prost_reflect::{DynamicMessage, MessageDescriptor};
 use quorate_model::Reason;
 pub(crate) use quorate_proto::frames::{Frames, HEADER_BYTES as FRAME_HEADER_BYTES};
-use serde_json::Value as Json;
 use tonic::Status;
 use tonic::body::Body;
 
 use crate::error::Failure;
-use crate::route::{Form, Route};
+use crate::route::Route;
 use crate::stream::{self, Format};
-use crate::{json, pubsub};
+use crate::{json, publishing, pubsub};
 
 /// A response whose body is the given JSON text.
 pub(crate) fn document(text: String) -> Response<Body> {
@@ -32,6 +31,12 @@ pub(crate) async fn transcode(
     let (parts, body) = response.into_parts();
     // A call that fails before its first message has its status in the headers.
     check_status(&parts.headers)?;
+    if route.rpc.full_name() == "quorate.v1.TransactionService.BatchCommitTransactions" {
+        let checked = publishing::until_first_commit(&route.rpc.output(), body).await?;
+        let mut response = stream::response(route, checked.body, format, is_resumed);
+        *response.status_mut() = checked.status;
+        return Ok(response);
+    }
     if route.rpc.is_server_streaming() {
         return Ok(stream::response(route, body, format, is_resumed));
     }
@@ -42,9 +47,10 @@ pub(crate) async fn transcode(
     let mut frames = Frames::default();
     frames.extend(&collected.to_bytes());
     let message = decode(&route.rpc.output(), frames.next_message().ok_or_else(|| unreadable("it has no message"))?)?;
-    let object = if route.form == Form::Send {
-        published(&message)?
-    } else if pubsub::is_google(&route.rpc.input()) {
+    if route.rpc.full_name() == "quorate.v1.PublisherService.Publish" {
+        return publishing::of_messages(route.form, &json::print(&message));
+    }
+    let object = if pubsub::is_google(&route.rpc.input()) {
         serde_json::to_value(&message).map_err(|error| unreadable(&error.to_string()))?
     } else {
         json::print(&message)
@@ -66,29 +72,4 @@ pub(crate) fn decode(output: &MessageDescriptor, frame: Bytes) -> Result<Dynamic
 
 pub(crate) fn unreadable(why: &str) -> Failure {
     Failure::new(Reason::Internal, format!("the response of the service can't be read: {why}"))
-}
-
-/// Extracts the result of `:send` from a publish response. The message's error becomes the request's error.
-fn published(response: &DynamicMessage) -> Result<Json, Failure> {
-    let results = response.get_field_by_name("results");
-    let result = results.as_deref().and_then(Value::as_list).and_then(<[Value]>::first).and_then(Value::as_message);
-    let part = |name: &str| {
-        let result = result.filter(|result| result.has_field_by_name(name))?;
-        Some(json::print(result.get_field_by_name(name)?.as_message()?))
-    };
-    if let Some(published) = part("published") {
-        return Ok(published);
-    }
-    let error = part("error").ok_or_else(|| unreadable("it has no result"))?;
-    let text = |name: &str| error[name].as_str().unwrap_or_default();
-    let metadata = error["metadata"].as_object().into_iter().flatten();
-    let metadata = metadata.map(|(name, value)| (name.clone(), value.as_str().unwrap_or_default().to_owned()));
-    let code = error["code"].as_i64().and_then(|code| i32::try_from(code).ok()).unwrap_or_default();
-    Err(Failure::of_message(
-        code,
-        text("reason"),
-        text("message"),
-        metadata.collect(),
-        error["retry_after_ms"].as_u64(),
-    ))
 }

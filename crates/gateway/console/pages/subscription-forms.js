@@ -278,8 +278,8 @@ export const createSubscription = (topic) => ({
       label: "Order",
       half: true,
       options: [
-        ["", "Any"],
-        ["yes", "In order, by key"],
+        ["", "In order, by key"],
+        ["any", "Any"],
       ],
     },
     ...settingFields({ ack_deadline: "30s", retry_policy: { exponential: {} }, labels: {} }),
@@ -289,7 +289,7 @@ export const createSubscription = (topic) => ({
     const body = {
       name: values.name.trim(),
       topic: values.topic.trim(),
-      ordered: Boolean(values.ordered),
+      ordered: values.ordered !== "any",
       ...settingsOf(values),
     };
     await request(values.start ? `subscriptions?start.${values.start}` : "subscriptions", { body });

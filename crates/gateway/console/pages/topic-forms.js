@@ -1,6 +1,6 @@
 // The forms that change topics and their messages.
 
-import { RequestError, path, request, update } from "../api/client.js";
+import { path, request, update } from "../api/client.js";
 import { count, counted, exactSize, pairLines, parseDuration, parsePairs, parseSize, some, sum } from "../format.js";
 import { announceChange } from "../messages/results.js";
 import { html } from "../preact.js";
@@ -16,6 +16,18 @@ import { KIND_FIELD, compactionFields, compactionOf, compacts, queueFields, queu
 
 /** The most subscriptions, and the most routes, that the form for deleting their topic names. */
 const NAMES_MAX = 50;
+
+/** @type {Field} */
+const FORCE_FIELD = {
+  name: "force",
+  label: "If keys or deduplication ids are in use",
+  options: [
+    ["", "Add no partitions"],
+    ["yes", "Add them anyway (force)"],
+  ],
+};
+
+const MOVED_KEYS = "Messages may overtake unfinished ones of their key, and repeats may be stored again.";
 
 /** @param {string} text */
 export const optionalNumber = (text) => (text === "" ? undefined : Number(text));
@@ -44,7 +56,7 @@ function settingFields({ partitions, replication_factor, retention = {}, max_mes
       type: "number",
       value: replication_factor,
       half: true,
-      hint: "Default: 3, or 1 with fewer nodes.",
+      hint: "Default: 3, but 1 until the cluster has 3 nodes.",
     },
     ...retentionFields(retention),
     { name: "largest", label: "Largest message", value: exactSize(max_message_bytes), half: true },
@@ -185,10 +197,13 @@ export function editTopic(topic) {
     ...(compaction && compactionOf(values)),
   });
   const before = allOf(initialValues(fields));
+  /** @type {(values: Record<string, string>) => boolean} */
+  const grows = (values) => Number(values.partitions) > settings.partitions;
   return {
     title: `Edit ${name}`,
     text: retentionText(settings),
-    fields,
+    fields: [...fields, { ...FORCE_FIELD, when: grows }],
+    warning: (values) => grows(values) && Boolean(values.force) && MOVED_KEYS,
     loss: async (values) => editLoss(topic, before, allOf(values)),
     confirm: name,
     submit: "Save",
@@ -198,7 +213,7 @@ export function editTopic(topic) {
       const isResized = ["bytes", "messages"].some((it) => after.retention[it] !== before.retention[it]);
       const namesKept = hasKeptTime && isResized && after.retention.age === before.retention.age;
       const unchanged = namesKept ? { ...before, acknowledged_retention: null } : before;
-      return update(path`topics/${name}`, etag, unchanged, after);
+      return update(path`topics/${name}`, etag, unchanged, after, grows(values) && values.force ? { force: true } : {});
     },
   };
 }
@@ -309,7 +324,6 @@ export const publishMessage = ({ name }) => ({
       deliver_at: deliverAt,
     };
     const { results } = await request(path`topics/${name}:publish`, { body: { messages: [message] } });
-    if (results[0].error) throw new RequestError(results[0].error);
     const { message_id: id, partition, offset } = results[0].published;
     announceChange();
     return html`Published as <a href=${href("messages", id)}>

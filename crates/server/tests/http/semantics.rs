@@ -84,3 +84,40 @@ async fn a_transaction_is_refused_if_one_of_its_delays_exceeds_the_retention() {
     assert_eq!(first[0].offset, 0, "no message of a refused transaction is stored");
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_publish_that_stores_nothing_has_an_error_status_and_keeps_its_results() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    assert_eq!(post(&address, "/v1/topics", &json!({"name": "books", "max_message_bytes": 100})).await.status, 200);
+    let small = json!({"data": "x"});
+    let large = json!({"data": "x".repeat(200)});
+
+    let lost = post(&address, "/v1/topics/books:publish", &json!({"messages": [large, large]})).await;
+    assert_eq!(lost.status, 413, "{}", lost.body);
+    assert_eq!(lost.reason(), "MESSAGE_TOO_LARGE");
+    assert_eq!(lost.json()["results"][1]["error"]["reason"], "MESSAGE_TOO_LARGE");
+    let partial = post(&address, "/v1/topics/books:publish", &json!({"messages": [large, small]})).await;
+    assert_eq!(partial.status, 200, "{}", partial.body);
+
+    let to = |topic: &str| json!({"messages": [{"topic": topic, "message": small}]});
+    for (topics, status) in [(["nowhere", "nowhere"], 404), (["nowhere", "books"], 200)] {
+        let batch = post(&address, "/v1/transactions:batchCommit", &json!({"transactions": topics.map(to)})).await;
+        assert_eq!(batch.status, status, "{}", batch.body);
+        assert_eq!(batch.body.matches(r#""index""#).count(), 2, "{}", batch.body);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_subscription_is_ordered_unless_its_request_says_otherwise() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "books", 1).await;
+    for (name, ordered) in [("absent", json!(null)), ("no", json!(false)), ("yes", json!(true))] {
+        let created =
+            post(&address, "/v1/subscriptions", &json!({"name": name, "topic": "books", "ordered": ordered})).await;
+        assert_eq!(created.json()["subscription"]["ordered"], name != "no", "{}", created.body);
+    }
+    cluster.stop().await;
+}
