@@ -159,3 +159,40 @@ fn one_file_can_move_dead_letters_to_another_topic_and_compact_the_former_one() 
     apply(&cluster, &file(true, "new"), &[]).ok();
     assert_eq!(apply(&cluster, &file(true, "new"), &[]).ok().text().trim(), "nothing to change");
 }
+
+#[test]
+fn a_declared_bus_has_the_topics_that_joining_creates_and_keeps_its_subscriptions_when_pruned() {
+    let cluster = Cluster::start(1);
+    let file = "[[bus]]\nname = 'shop'\npartitions = 2\n[[topic]]\nname = 'shop.events'\nretention = '30d'";
+    assert_eq!(apply(&cluster, file, &["-o", "json"]).ok().objects().len(), 5);
+    let topic = |name: &str| cluster.line(&format!("topic get {name}")).ok().text();
+    assert!(topic("shop.events").contains("30d") && topic("shop.results").contains("1d"));
+    cluster.line("kv put shop.results id 7").ok();
+
+    cluster.line("subscription create shop.task.charge --topic shop.tasks").ok();
+    cluster.line("topic create shop.analytics.failed").ok();
+    assert_eq!(apply(&cluster, file, &["--prune", "shop.*"]).ok().text().trim(), "nothing to change");
+
+    let changed = apply(&cluster, "[[bus]]\nname = 'shop'\npartitions = 3\nresult_retention = '2h'", &["-o", "json"]);
+    let changed = Vec::from_iter(changed.ok().objects().iter().map(|step| step["name"].clone()));
+    assert_eq!(changed, ["shop.failed", "shop.events", "shop.tasks", "shop.results"]);
+}
+
+#[test]
+fn new_subscriptions_are_ordered_by_default_and_existing_ones_stay_as_they_are() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create orders").ok();
+    cluster.line("subscription create default --topic orders").ok();
+    cluster.line("subscription create unordered --topic orders --unordered").ok();
+    let table = |name: &str| format!("[[subscription]]\nname = '{name}'\ntopic = 'orders'\n");
+    apply(
+        &cluster,
+        &[table("unordered"), table("declared"), table("opted-out"), "ordered = false".into()].concat(),
+        &[],
+    )
+    .ok();
+
+    for (name, ordered) in [("default", true), ("unordered", false), ("declared", true), ("opted-out", false)] {
+        assert_eq!(cluster.line(&format!("subscription get {name} -o json")).ok().objects()[0]["ordered"], ordered);
+    }
+}

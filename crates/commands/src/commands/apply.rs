@@ -1,5 +1,6 @@
 //! `quorate apply`: makes the cluster's schemas, topics, subscriptions, routes and schedules match a file.
 
+mod buses;
 mod file;
 mod plan;
 mod routes;
@@ -21,7 +22,7 @@ use self::plan::{Existing, Step};
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, print_line};
-use crate::removal::Confirmation;
+use crate::removal::{Confirmation, Consent};
 use crate::values::counted;
 
 /// The most times that the changes are planned. A new plan is needed when another program has changed the same
@@ -33,6 +34,9 @@ const ATTEMPTS: u32 = 10;
 /// The file has a [[schema]], [[topic]], [[subscription]], [[route]] or [[schedule]] table for each, with a `name`. The
 /// other keys are the options of `create`, such as max_attempts = 5. A key that is left out keeps its value. Nothing is
 /// deleted without --prune, and schemas never are.
+///
+/// A [[bus]] table declares all topics of a bus. Its keys are name, partitions, replication_factor and
+/// result_retention. The subscriptions and schedules of a declared bus are never pruned.
 #[derive(Debug, Args)]
 pub(crate) struct Apply {
     /// File with the resources; `-` is standard input
@@ -67,13 +71,15 @@ impl Apply {
                 .iter()
                 .try_for_each(&mut report)?;
         } else {
-            let mut has_agreed = self.confirmation.yes;
+            let mut consent = if self.confirmation.yes { Consent::All } else { Consent::None };
             if self.confirmation.is_needed() {
                 let steps = plan::plan(&resources, &Existing::load(&client, &resources).await?, prune)?;
                 let removals = Vec::from_iter(steps.iter().filter_map(Step::removal));
-                has_agreed = self.confirmation.ask(&client, &removals).await?;
+                if self.confirmation.ask(&client, &removals).await? {
+                    consent = Consent::Removals;
+                }
             }
-            resources.apply(&client, prune, self.parallel, has_agreed, &mut report).await?;
+            resources.apply(&client, prune, self.parallel, consent, &mut report).await?;
         }
         match changes {
             _ if output.is_json() => Ok(()),
@@ -95,7 +101,7 @@ impl Resources {
         client: &Client,
         prune: Option<&Pattern>,
         is_parallel: bool,
-        has_agreed: bool,
+        consent: Consent,
         report: &mut impl FnMut(&Step) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let conflicts = [Reason::TopicExists, Reason::SubscriptionExists, Reason::EtagMismatch];
@@ -104,7 +110,7 @@ impl Resources {
             let steps = plan::plan(self, &Existing::load(client, self).await?, prune)?;
             let batches = if is_parallel { plan::batches(&steps) } else { Vec::from_iter(steps.chunks(1)) };
             for batch in batches {
-                let results = join_all(batch.iter().map(|step| step.execute(client, has_agreed))).await;
+                let results = join_all(batch.iter().map(|step| step.execute(client, consent))).await;
                 // Every change that was made is reported, also one that was sent together with a failed one.
                 let mut failed = None;
                 for (step, result) in batch.iter().zip(results) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{Args, Subcommand};
 use futures::{StreamExt as _, TryStreamExt as _};
-use quorate_client::{Change, Entry, Expected, Store, Watch};
+use quorate_client::{Change, Entry, Expected, Store, Watch, WatchOptions};
 use quorate_model::period::parse_duration;
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Format, Output};
 use crate::terminal::{notice, write_raw};
-use crate::values::{counted_as, size_up_to};
+use crate::values::{Limit, age_limit, counted_as, size_up_to};
 
 /// The largest value that a put accepts.
 const VALUE_BYTES_MAX: u64 = 4 << 20;
@@ -36,7 +36,7 @@ pub(crate) enum KvCommand {
         /// Number of partitions, which can't change later [default: 1]
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         partitions: Option<u32>,
-        /// Number of replicas of each partition [default: 3, or 1 in a cluster of fewer than 3 nodes]
+        /// Number of replicas of each partition [default: 3, but 1 until the cluster has 3 nodes]
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         replication_factor: Option<u32>,
         /// Maximum size of a value with its key; up to 4MiB [default: 1MiB]
@@ -45,6 +45,9 @@ pub(crate) enum KvCommand {
         /// For how long a watch may be away and still see every deletion [default: 1d]
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         tombstone_retention: Option<Duration>,
+        /// Remove each value this long after it was put, such as 1d [default: forever]
+        #[arg(long, value_name = "AGE", value_parser = age_limit)]
+        retention: Option<Limit<Duration>>,
     },
     /// Print a key's value; with `--output json` also its revision. Fails if it has none
     Get {
@@ -122,12 +125,14 @@ impl KvCommand {
                 replication_factor,
                 max_value_bytes,
                 tombstone_retention,
+                retention,
             } => {
                 let settings = Settings {
                     partitions,
                     replication_factor,
                     max_message_bytes: max_value_bytes,
                     tombstone_retention,
+                    retention,
                     ..Settings::default()
                 };
                 Create::of_store(store.clone(), if_missing, settings).run(client.topics(), output).await?;
@@ -161,8 +166,10 @@ impl KvCommand {
                 list(&client.store(store), prefix, keys_only, by_revision, output).await
             }
             Self::Watch { keys: Keys { ref store, ref prefix }, only_new, count } => {
-                let store = client.store(store);
-                print_changes(if only_new { store.watch_new(prefix) } else { store.watch(prefix) }, count, output).await
+                let mut options = WatchOptions::default();
+                options.only_new = only_new;
+                options.patience = Some(connect.timeout());
+                print_changes(client.store(store).open_watch(prefix, options).await?, count, output).await
             }
         }
     }

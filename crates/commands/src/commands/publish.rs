@@ -51,7 +51,7 @@ pub(crate) struct Publish {
     /// Skip empty lines instead of publishing empty messages
     #[arg(long)]
     skip_empty: bool,
-    /// Ordering key: messages with the same key stay in order, in one partition
+    /// Ordering key: messages with the same key go to one partition, and are delivered in order
     #[arg(short, long)]
     key: Option<String>,
     /// Deduplication id: within the topic's window, another message with this id and key isn't stored

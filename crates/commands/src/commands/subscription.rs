@@ -118,9 +118,12 @@ pub(crate) struct Create {
     /// nobody has handled
     #[arg(long, value_name = "POSITION", value_parser = first_message, allow_hyphen_values = true)]
     from: Option<FirstMessage>,
-    /// Deliver messages with the same ordering key in order
-    #[arg(long)]
+    /// Deliver the messages of each ordering key in order, which is the default
+    #[arg(long, conflicts_with = "unordered")]
     ordered: bool,
+    /// Deliver messages in any order, even if they have the same ordering key
+    #[arg(long)]
+    unordered: bool,
     /// Succeed if the topic has this subscription already, and leave it as it is
     #[arg(long)]
     if_missing: bool,
@@ -260,7 +263,7 @@ impl Create {
             ack_deadline: chosen.ack_deadline,
             retry_policy: chosen.retry.clone(),
             dead_letter_policy: chosen.dead_letters_over(None)?,
-            ordered: self.ordered,
+            ordered: self.ordered || !self.unordered,
             filter: chosen.filter.clone().unwrap_or_default(),
             labels: chosen.labels.iter().cloned().collect(),
             ..SubscriptionSpec::named(&self.name, &self.topic)

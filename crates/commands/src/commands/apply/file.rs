@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::Path;
 
+use quorate_model::bus::BusTopic;
 use quorate_model::{SubscriptionName, TopicName};
 use serde::Deserialize;
 
+use super::buses::DeclaredBus;
 use super::routes::DeclaredRoute;
 use super::schedules::DeclaredSchedule;
 use super::schemas::DeclaredSchema;
@@ -23,6 +25,9 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 pub(crate) struct Resources {
     #[serde(default, rename = "schema")]
     pub(super) schemas: Vec<DeclaredSchema>,
+    #[serde(default, rename = "bus")]
+    pub(super) buses: Vec<DeclaredBus>,
+    /// Those of the buses come last, unless they have tables of their own.
     #[serde(default, rename = "topic")]
     pub(super) topics: Vec<DeclaredTopic>,
     #[serde(default, rename = "subscription")]
@@ -49,18 +54,38 @@ impl Resources {
     pub(super) fn parse(file: impl Read) -> Result<Self, String> {
         let text = crate::text_file::read_from(file, FILE_BYTES_MAX)?;
         let line_at = |offset: usize| 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
-        let resources: Self = toml::from_str(&text).map_err(|error| {
+        let mut resources: Self = toml::from_str(&text).map_err(|error| {
             let line = line_at(error.span().map_or(0, |span| span.start));
             let quoted: String = text.lines().nth(line - 1).unwrap_or_default().trim().chars().take(100).collect();
             let hint = match quoted.as_str() {
-                "[schema]" | "[topic]" | "[subscription]" | "[route]" | "[schedule]" => format!("; write [{quoted}]"),
+                "[schema]" | "[bus]" | "[topic]" | "[subscription]" | "[route]" | "[schedule]" => {
+                    format!("; write [{quoted}]")
+                }
                 _ if quoted.contains(['“', '”', '‘', '’']) => "; write straight quotes".to_owned(),
                 _ => String::new(),
             };
             format!("line {line}, `{quoted}`: {}{hint}", error.message().trim_end())
         })?;
+        resources.add_topics_of_buses()?;
         resources.check_names()?;
         Ok(resources)
+    }
+
+    fn add_topics_of_buses(&mut self) -> Result<(), String> {
+        for bus in &self.buses {
+            TopicName::parse_plain(&bus.name).map_err(|error| format!("bus: {error}"))?;
+            for kind in BusTopic::ALL {
+                let name = kind.name_in(&bus.name);
+                let topic = match self.topics.iter().position(|topic| topic.name == name) {
+                    Some(index) => &mut self.topics[index],
+                    None => self.topics.push_mut(DeclaredTopic::named(name)),
+                };
+                if topic.bus.replace((bus.clone(), kind)).is_some() {
+                    return Err(format!("bus {} is declared twice", bus.name));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns the names of the subscriptions and routes. A route is a kind of subscription, so they share one set of
@@ -102,7 +127,7 @@ mod tests {
 
     #[test]
     fn an_invalid_resource_file_is_reported_with_its_line_and_cause() {
-        let cases: [(&[u8], &str); 10] = [
+        let cases: [(&[u8], &str); 11] = [
             (b"[[topic]]\nname = 'a'\npartition = 2", "line 3, `partition = 2`: unknown field `partition`, expected"),
             (b"[[topic]]\nname = 'a'\nretention = 7", "line 3, `retention = 7`: time unit needed"),
             (b"[[topic]]\nname = 'a'\npartitions = 0", "line 3, `partitions = 0`: invalid value"),
@@ -111,6 +136,7 @@ mod tests {
             (b"[[topic]]\nname = 'bl\xe5'", "line 2 has a character that isn't UTF-8"),
             (b"[[topic]]\nname = 'a b'", "a b"),
             (b"[[topic]]\nname = 'a'\n[[topic]]\nname = 'a'", "topic a is declared twice"),
+            (b"[[bus]]\nname = 'a'\n[[bus]]\nname = 'a'", "bus a is declared twice"),
             (b"[[subscription]]\nname = 's'", "missing field `topic`"),
             (b"[[route]]\nname = 'r'\nfrom = 'a'\nto = ['b']\nby = 'luck'", "write one of first, turns"),
         ];

@@ -16,7 +16,7 @@ use super::schemas::DeclaredSchema;
 use super::{Resources, schedules};
 use crate::commands::subscription::controls::changing;
 use crate::failure::Failure;
-use crate::removal::{Removal, forcing};
+use crate::removal::{Consent, Removal, forcing};
 use crate::terminal::notice;
 
 /// The most requests about schedules that are in flight together. Each change waits for the disks of a quorum, so
@@ -298,7 +298,7 @@ fn deletions<'a>(
             // Quorate has created this subscription for redrives or sagas. It is deleted only together with its topic.
             continue;
         }
-        if is_selected(name) {
+        if is_selected(name) && !declared.buses.iter().any(|bus| bus.has_subscription(name, &subscription.topic)) {
             let kind = if existing.routes.contains_key(name) { "route" } else { "subscription" };
             steps.push(Step::new("delete", kind, name, Operation::DeleteSubscription));
         } else {
@@ -307,7 +307,7 @@ fn deletions<'a>(
     }
 
     for (name, schedule) in existing.schedules.iter().filter(|(name, _)| !schedules.contains(name)) {
-        if is_selected(name) {
+        if is_selected(name) && !declared.buses.iter().any(|bus| bus.has_schedule(name, &schedule.topic)) {
             steps.push(Step::new("delete", "schedule", name, Operation::DeleteSchedule));
         } else {
             used.insert(schedule.topic.clone(), name);
@@ -316,8 +316,10 @@ fn deletions<'a>(
 
     // The topics that the product manages are never pruned. A topic of sagas is always keyed, so one that isn't keyed
     // is a user's topic with a similar name.
-    let is_own =
-        |name: &str| is_managed_topic(name) && (!name.ends_with(SAGAS_SUFFIX) || existing.topics[name].is_keyed());
+    let is_own = |name: &str| {
+        (is_managed_topic(name) && (!name.ends_with(SAGAS_SUFFIX) || existing.topics[name].is_keyed()))
+            || declared.buses.iter().any(|bus| bus.has_dead_letters_in(name))
+    };
     for name in existing.topics.keys().filter(|name| is_selected(name) && !topics.contains(name) && !is_own(name)) {
         if let Some(user) = used.get(name) {
             return Err(format!("--prune would delete topic {name}, which {user} uses; add the topic to the file"));
@@ -380,9 +382,9 @@ impl Step {
         [first].into_iter().chain(changes).collect()
     }
 
-    pub(super) async fn execute(&self, client: &Client, has_agreed: bool) -> Result<(), ClientError> {
+    pub(super) async fn execute(&self, client: &Client, consent: Consent) -> Result<(), ClientError> {
         let topics = client.topics();
-        let subscriptions = forcing(client, has_agreed);
+        let subscriptions = forcing(client, consent != Consent::None);
         let name = &self.name;
         let is_gone = |error: ClientError, reason| if error.is(reason) { Ok(()) } else { Err(error) };
 
@@ -397,6 +399,7 @@ impl Step {
                 Ok(())
             }
             Operation::UpdateTopic(update, options) => {
+                let topics = if consent == Consent::All { topics.force() } else { topics };
                 topics.with_options(options.clone()).update(name, update.clone()).await.map(drop)
             }
             Operation::PutSchema(schema) => schema.put(client).await,

@@ -59,7 +59,7 @@ impl DeclaredSubscription {
             ack_deadline: self.ack_deadline.as_ref().map(|deadline| deadline.0),
             retry_policy: self.retry.clone().map(|retry| retry.0),
             dead_letter_policy: self.dead_letters_over(None)?,
-            ordered: self.ordered == Some(true),
+            ordered: self.ordered.unwrap_or(true),
             filter: self.filter.clone().unwrap_or_default(),
             labels: self.labels.clone().unwrap_or_default(),
             ..SubscriptionSpec::named(&self.name, &self.topic)

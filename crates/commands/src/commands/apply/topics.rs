@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 use quorate_client::{Partitioner, SchemaEncoding, SchemaType, Topic, TopicId, TopicSchema, TopicUpdate};
+use quorate_model::bus::BusTopic;
 use serde::Deserialize;
 
+use super::buses::DeclaredBus;
 use super::plan::{Operation, Step, changed, unchangeable};
 use super::values::{
     AcknowledgedLimit, AgeLimit, CountLimit, LocalSizeLimit, MessageSize, Period, SizeLimit, UnhandledAction,
@@ -14,7 +16,7 @@ use crate::commands::schema::{Encoding, TopicSchemaRow};
 use crate::commands::topic;
 use crate::commands::topic::settings::texts;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DeclaredTopic {
     pub(super) name: String,
@@ -43,19 +45,35 @@ pub(super) struct DeclaredTopic {
     pub(super) schema: Option<String>,
     schema_encoding: Option<Encoding>,
     schema_registry_header: Option<bool>,
+    /// The declared bus that the topic belongs to, and its part in it. The topic's own keys override those of the bus.
+    #[serde(skip)]
+    pub(super) bus: Option<(DeclaredBus, BusTopic)>,
 }
 
 impl DeclaredTopic {
+    pub(super) fn named(name: String) -> Self {
+        Self { name, ..Self::default() }
+    }
+
     pub(super) fn create(&self) -> Result<Step, String> {
-        let keyed = self.keyed == Some(true);
-        let (spec, options) = self.given().creation(&self.name, self.partitioner.unwrap_or_default())?;
+        let mut keyed = self.keyed == Some(true);
+        let mut settings = self.given();
+        if let Some((bus, topic)) = &self.bus {
+            keyed |= topic.is_keyed();
+            bus.complete_new(*topic, &mut settings);
+        }
+        let (spec, options) = settings.creation(&self.name, self.partitioner.unwrap_or_default())?;
         Ok(Step::create("topic", &self.name, Operation::CreateTopic { spec, keyed, options }))
     }
 
     pub(super) fn update(&self, old: &Topic) -> Result<Option<Step>, String> {
         unchangeable("keyed", &old.is_keyed(), &self.keyed.unwrap_or(old.is_keyed()))?;
         unchangeable("partitioner", &old.partitioner(), &self.partitioner.unwrap_or(old.partitioner()))?;
-        let (given, mut options) = self.given().update(old)?;
+        let mut settings = self.given();
+        if let Some((bus, topic)) = &self.bus {
+            bus.complete_existing(*topic, &mut settings);
+        }
+        let (given, mut options) = settings.update(old)?;
         let mut new = old.clone();
         let update = TopicUpdate {
             partitions: changed(&mut new.partitions, given.partitions),

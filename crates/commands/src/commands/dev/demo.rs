@@ -125,7 +125,7 @@ async fn create_resources(client: &Client) -> Result<(), ClientError> {
     };
     let subscriptions = [
         billing,
-        SubscriptionSpec { ordered: true, ..SubscriptionSpec::named(WAREHOUSE, ORDERS) },
+        SubscriptionSpec::named(WAREHOUSE, ORDERS),
         SubscriptionSpec::named(ANALYTICS, ORDERS),
         SubscriptionSpec::named(RECEIPTS, PAYMENTS),
         SubscriptionSpec::named(FRAUD_CHECK, REVIEWS),

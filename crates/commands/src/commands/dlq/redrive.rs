@@ -161,7 +161,6 @@ impl Redrive {
             // The deadline is short, so that a new run soon gets the dead letters that a killed run had fetched.
             ack_deadline: Some(Duration::from_secs(10)),
             retry_policy: Some(RetryPolicy::Immediate),
-            ordered: true,
             ..SubscriptionSpec::named(subscription(&self.topic), &self.topic)
         };
         match client.subscriptions().create(spec).await {
