@@ -85,19 +85,23 @@ def do_action() -> None:
             call("buses/shop/steps:report", token=token, **outcome_of(taken["attempt"], sent))
 
 
-ROLES = {"task": do_task, "action": do_action}
-
-
 def work(role: str) -> None:
-    ROLES[role]()
+    """Joins the bus, which creates the handler's subscription, and works until a request is refused."""
+    use, name, do_next = {
+        "task": ("BUS_USE_HANDLE_TASK", "send_mail", do_task),
+        "action": ("BUS_USE_HANDLE_ACTION", "charge", do_action),
+    }[role]
+    call("buses/shop:join", use=use, name=name)
+    while True:
+        do_next()
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2 or sys.argv[1] not in ROLES:
+    if len(sys.argv) != 2 or sys.argv[1] not in ("task", "action"):
         sys.exit(__doc__)
     while True:
         try:
             work(sys.argv[1])
-        except HTTPError as refusal:  # for example, the topic or the subscription doesn't exist yet
+        except HTTPError as refusal:  # for example, somebody has deleted the subscription
             print(refusal.read().decode(), file=sys.stderr)
             time.sleep(1)
