@@ -93,7 +93,7 @@ impl Apply {
 impl Resources {
     /// Creates and updates the resources without printing anything.
     pub(crate) async fn apply_quietly(&self, client: &Client) -> Result<(), Failure> {
-        self.apply(client, None, false, false, &mut |_| Ok(())).await
+        self.apply(client, None, false, Consent::None, &mut |_| Ok(())).await
     }
 
     async fn apply(
