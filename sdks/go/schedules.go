@@ -80,7 +80,7 @@ func (c *Client) scheduleService() pb.ScheduleServiceClient {
 // nothing, and ends no pause. The schedule publishes with the permissions of the caller who has last changed it.
 //
 // It fails with [ErrInvalidArgument] for a wrong timing, whose field is in the error's Metadata["field"]. The result's
-// Warnings say if the timing probably doesn't mean what was intended.
+// Warnings say if a timing from before 0.6.0 is ambiguous. A new one is refused.
 func (c *Client) PutSchedule(ctx context.Context, spec ScheduleSpec) (*pb.Schedule, error) {
 	return c.putSchedule(ctx, spec, &pb.PutScheduleRequest{})
 }
@@ -138,7 +138,7 @@ func (c *Client) Schedules(ctx context.Context, topic string) ([]*pb.Schedule, e
 }
 
 // PauseSchedule pauses a schedule. The occurrences during a pause are neither published nor counted as missed. Those
-// that were already due are dropped, and counted in DroppedTotal of its status.
+// that were already due are kept: after the resume, the policy for missed occurrences applies to them.
 func (c *Client) PauseSchedule(ctx context.Context, name string) (*pb.Schedule, error) {
 	response, err := c.scheduleService().PauseSchedule(ctx, &pb.PauseScheduleRequest{Name: name})
 	return response.GetSchedule(), err

@@ -9,6 +9,10 @@ use crate::http::curl;
 use crate::support::{Cluster, at_least, data, eventually};
 use crate::teams::Teams;
 
+/// A backup of 0.5.0 with the topic `reports`, and its schedules `often` (`*/90 * 1 1 *`) and `daily` (`0 9 */1 * MON`).
+pub(crate) const AMBIGUOUS_SCHEDULES: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-of-ambiguous-schedules");
+
 /// The planned times of the messages that a schedule has published to a topic, in Unix seconds.
 fn planned(cluster: &Cluster, topic: &str) -> Vec<i64> {
     let messages = cluster.line(&format!("read {topic} --from earliest --exit -o json")).ok().objects();
@@ -102,9 +106,9 @@ fn apply_and_http_manage_the_same_schedules() {
         json!(["paused", 21_600, "sales"])
     );
     apply("key = 'other'").fails(1, &["key"]);
-    let monthly = b"[[schedule]]\nname = 'nightly'\ntopic = 'jobs'\nevery = '1month'";
-    let step = cluster.user().run_with_input(&["apply", "-f", "-", "-o", "json"], monthly).ok().object();
-    assert_eq!(step["changes"], json!([{ "setting": "timing", "from": "every 6h", "to": "every 1month" }]));
+    let longer = b"[[schedule]]\nname = 'nightly'\ntopic = 'jobs'\nevery = '30d'";
+    let step = cluster.user().run_with_input(&["apply", "-f", "-", "-o", "json"], longer).ok().object();
+    assert_eq!(step["changes"], json!([{ "setting": "timing", "from": "every 6h", "to": "every 30days" }]));
 
     http("", &["-d", r#"{"schedule":{"name":"web","topic":"jobs","interval":"60s"}}"#]);
     assert_eq!(http("?page_size=1&topic=jobs", &[])["schedules"][0]["name"], "nightly");
@@ -235,18 +239,39 @@ fn a_schedules_interval_counts_from_its_start_time_until_that_is_removed() {
 }
 
 #[test]
-fn a_misleading_interval_or_cron_is_accepted_with_a_warning_and_a_second_apply_changes_nothing() {
+fn an_ambiguous_timing_is_refused_unless_the_schedule_has_it_already() {
     let cluster = Cluster::start(1);
-    cluster.line("topic create bills").ok();
-    let monthly = cluster.line("schedule create monthly --topic bills --every 1month --dry-run").ok();
-    assert!(monthly.err.contains("warning") && monthly.err.contains("`0 0 1 * *`"), "{}", monthly.err);
-    assert!(monthly.text().contains("every 30days 10h 33m 36s"), "{}", monthly.text());
+    cluster.run(&["restore", AMBIGUOUS_SCHEDULES]).ok();
+    cluster.line("schedule create monthly --topic reports --every 1month --dry-run").fails(1, &["`0 0 1 * *`"]);
+    let update = |name: &str, cron: &str| cluster.run(&["schedule", "update", name, "--cron", cron]);
+    update("often", "0 9 */1 * MON").fails(1, &["ambiguous", "`0 9 * * MON`"]);
+    update("daily", "*/90 * * * *").fails(1, &["ambiguous", "`90m`"]);
+    assert!(update("daily", "0 9 */1 * MON").ok().err.contains("warning: schedule daily"));
+    for change in ["update daily --data sales", "update daily", "resume daily", "pause daily", "resume daily"] {
+        cluster.line(&format!("schedule {change}")).ok();
+    }
 
-    let file = "[[schedule]]\nname = 'a'\ntopic = 'bills'\ncron = '*/90 * * * *'\ntime_zone = ''\n\
-                [[schedule]]\nname = 'b'\ntopic = 'bills'\nevery = '14d'\nstart = '2020-01-06T07:30:00.5Z'";
-    let apply = || cluster.user().run_with_input(&["apply", "-f", "-"], file.as_bytes()).ok();
-    assert!(apply().err.contains("warning: schedule a"));
-    assert_eq!(apply().text().trim(), "nothing to change");
+    let apply = |name: &str| {
+        let file = format!(
+            "[[schedule]]\nname = '{name}'\ntopic = 'reports'\ncron = '0 9 */1 * MON'\ntime_zone = ''\n\
+             [[schedule]]\nname = 'b'\ntopic = 'reports'\nevery = '14d'\nstart = '2020-01-06T07:30:00.5Z'"
+        );
+        cluster.user().run_with_input(&["apply", "-f", "-"], file.as_bytes())
+    };
+    apply("new").fails(1, &["`0 9 * * MON`"]);
+    apply("daily").ok();
+    assert_eq!(apply("daily").ok().text().trim(), "nothing to change");
+
+    let mirror = Cluster::start(1);
+    let running = mirror.background(&format!("mirror run --sync-every 1s --from {}", cluster.servers()[0]), "log");
+    wait_for_sync(&mirror, "reports");
+    drop(running);
+    mirror.line("mirror promote reports").ok();
+    for copy in [&cluster, &mirror] {
+        let times = copy.line("schedule get daily -o json").ok().object()["next_times"].take();
+        let second = |nth: usize| times[nth].as_str().unwrap().parse::<jiff::Timestamp>().unwrap().as_second();
+        assert_eq!(second(1) - second(0), 86_400);
+    }
 }
 
 #[test]
@@ -263,19 +288,23 @@ fn a_scheduled_task_without_data_is_published_with_the_data_null() {
 }
 
 #[test]
-fn pausing_a_schedule_counts_runs_that_a_full_queue_refused_as_dropped_and_restore_and_mirror_keep_the_count() {
+fn a_pause_keeps_the_runs_that_a_full_queue_refused_and_restore_and_mirror_keep_the_status() {
     let source = Cluster::start(1);
     let mirror = Cluster::start(1);
     let restored = Cluster::start(1);
     source.line("topic create ticks --partitions 1 --queue --retention-messages 1").ok();
     source.line("subscription create workers --topic ticks").ok();
-    source.line("schedule create tick --topic ticks --every 1s --start 2020-01-06T07:30:00Z").ok();
+    source.line("schedule create tick --topic ticks --every 1s --start 2020-01-06T07:30:00Z --missed all").ok();
     let get = |cluster: &Cluster| cluster.line("schedule get tick -o json").ok().object();
     eventually("the queue refuses an occurrence", || (get(&source)["state"] == "failing").then_some(()));
 
     source.line("schedule pause tick").ok();
-    let paused = eventually("it is counted", || Some(get(&source)).filter(|it| it["dropped_total"].as_u64() > Some(0)));
-    assert_eq!(paused["missed_total"], 0);
+    let stored = planned(&source, "ticks");
+    source.line("topic update ticks --retention-messages forever").ok();
+    source.line("schedule resume tick").ok();
+    let all = at_least("occurrences", stored.len() + 1, || planned(&source, "ticks"));
+    assert_eq!(all[stored.len()], stored[stored.len() - 1] + 1, "the refused occurrence is dropped");
+    source.line("schedule pause tick").ok();
 
     let backup = source.user().home().join("backup").display().to_string();
     source.line(&format!("backup create {backup}")).ok();
@@ -285,7 +314,7 @@ fn pausing_a_schedule_counts_runs_that_a_full_queue_refused_as_dropped_and_resto
     wait_for_sync(&mirror, "ticks");
     for copy in [&restored, &mirror] {
         let copied = eventually("the copy has a status", || Some(get(copy)).filter(|it| it["dropped_total"].is_u64()));
-        assert_eq!(copied["dropped_total"], paused["dropped_total"]);
+        assert!(copied["published_total"].as_u64() >= Some(all.len() as u64) && copied["dropped_total"] == 0);
         assert_eq!(copied["start_time"], "2020-01-06T07:30:00.000Z");
     }
 }

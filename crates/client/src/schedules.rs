@@ -123,7 +123,7 @@ pub struct ScheduleStatus {
     pub published: u64,
     /// The number of occurrences that were left out after downtime.
     pub missed: u64,
-    /// The number of occurrences that were already due when a pause or a new timing dropped them.
+    /// The number of occurrences that a pause or a new timing dropped before 0.6.0.
     pub dropped: u64,
     /// The number of times of day that got no occurrence of their own, because the clocks were put forward.
     pub clock_skipped: u64,
@@ -335,7 +335,7 @@ impl Schedules {
     }
 
     /// Pauses a schedule. The occurrences during a pause are neither published nor counted. Those that were
-    /// already due are dropped, and counted in [`ScheduleStatus::dropped`].
+    /// already due are kept: after the resume, the policy for missed occurrences applies to them.
     ///
     /// # Errors
     /// `RESOURCE_NOT_FOUND`.

@@ -169,16 +169,16 @@ fn editing_an_interval_schedule_keeps_changes_or_removes_its_start_time() {
 }
 
 #[test]
-fn a_misleading_cron_expression_gets_a_warning_in_the_preview_the_page_and_the_list() {
+fn an_ambiguous_cron_expression_is_refused_and_a_stored_one_gets_a_warning_in_the_page_and_the_list() {
     let cluster = Cluster::start(1);
-    cluster.line("topic create reports --partitions 1").ok();
+    cluster.run(&["restore", crate::schedules::AMBIGUOUS_SCHEDULES]).ok();
     let browser = Browser::open(&cluster.node(1).client, "topics/reports/schedules");
-    browser.submit("Create schedule", &[("name", "often"), ("cron", "*/90 * * * *")], "Preview");
-    browser.wait_for("you probably meant the interval 90m");
-    browser.press("Create");
+    browser.submit("Create schedule", &[("name", "new"), ("cron", "*/90 * * * *")], "Preview");
+    browser.wait_for("is ambiguous");
+    browser.press("Cancel");
     browser.wait_for_no_dialog();
+    browser.visit("schedules/often");
     browser.wait_for("you probably meant the interval 90m");
-    browser.wait_for_tile("Dropped", "0");
     browser.wait_for_tile("Skipped", "0");
     browser.visit("schedules");
     browser.wait_until("document.querySelector('td [title*=\"90m\"]').textContent === 'warning'");

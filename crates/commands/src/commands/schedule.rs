@@ -59,7 +59,7 @@ pub(crate) enum ScheduleCommand {
         #[arg(long)]
         topic: Option<String>,
     },
-    /// Stop publishing. Occurrences that are already due, or fall into the pause, are dropped
+    /// Stop publishing. Occurrences that are already due wait for the resume, and those during the pause are left out
     Pause {
         /// Name of the schedule
         name: String,
@@ -223,7 +223,7 @@ fn lines(schedule: &Schedule, is_preview: bool) -> Vec<String> {
         ("state", state_text.to_owned()),
         ("problem", status.and_then(|it| it.problem.clone()).unwrap_or_default()),
         ("published", status.map(|it| format!("{}, and {} missed", it.published, it.missed)).unwrap_or_default()),
-        ("dropped", count(status.map(|it| it.dropped), "already due at a pause or a new timing")),
+        ("dropped", count(status.map(|it| it.dropped), "at a pause or a new timing before 0.6.0")),
         ("skipped", count(status.map(|it| it.clock_skipped), "because the clocks were put forward")),
         ("last", last.map(|(time, id)| format!("{}, message {id}", shown(time))).unwrap_or_default()),
     ];

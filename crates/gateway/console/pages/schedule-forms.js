@@ -316,8 +316,8 @@ export const takeOverSchedule = (name) => ({
 export const pauseOrResumeSchedule = (name, isPaused) => ({
   title: `${isPaused ? "Resume" : "Pause"} ${name}`,
   text: isPaused
-    ? "It continues with its next occurrence."
-    : "The occurrences until you resume it are neither published nor counted. Those that are already due are dropped.",
+    ? "It continues with the occurrences that were due at the pause, and then with its next one."
+    : "The occurrences until you resume it are neither published nor counted. Those that are already due wait.",
   submit: isPaused ? "Resume" : "Pause",
   async run() {
     await request(path`schedules/${name}:${isPaused ? "resume" : "pause"}`, { body: {} });

@@ -86,7 +86,6 @@ export function SchedulePage({ name }) {
   const tiles = [
     ["Published", count(status?.published_total), status?.last_planned_time && ["last for ", lastOf(schedule)]],
     ["Missed", count(status?.missed_total), "left out after downtime"],
-    ["Dropped", count(status?.dropped_total), "already due at a pause or a new timing"],
     ["Skipped", count(status?.clock_skipped_total), "when the clocks were put forward"],
   ];
   return html`

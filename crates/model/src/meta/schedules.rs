@@ -129,8 +129,8 @@ pub enum ScheduleChange {
     Resume(u64),
     /// Deletes the schedule.
     Delete,
-    /// Pauses the schedule, and records the time, so that the occurrences which were due and are now dropped can be
-    /// counted. It needs feature level 6.
+    /// Pauses the schedule, and records the time, so that the occurrences which were due can be published after the
+    /// resume. It needs feature level 6.
     PauseAt(u64),
 }
 

@@ -59,7 +59,7 @@ class ScheduleSettings(ScheduleTiming, total=False):
 class AsyncSchedules:
     """Administers schedules, which publish each occurrence exactly once. This is `client.schedules`.
 
-    Results are the messages of `quorate.v1`. Their `warnings` say if a timing probably doesn't mean what was intended.
+    Results are the messages of `quorate.v1`. Their `warnings` say if a timing from before 0.6.0 is ambiguous.
     `RESOURCE_NOT_FOUND`: there is no such schedule.
     """
 
@@ -100,7 +100,7 @@ class AsyncSchedules:
     async def pause(self, name: str) -> v1.Schedule:
         """Stops publishing until `resume`. The occurrences during a pause are neither published nor counted.
 
-        Those that were already due are dropped, and counted in `status.dropped_total`.
+        Those that were already due are kept: after the resume, `missed` decides which of them are published.
         """
         return (await call(self._core, v1.PauseScheduleRequest(name=name), v1.PauseScheduleResponse)).schedule
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use quorate_model::access::{AccessMode, Permission};
 use quorate_model::batch::kafka::partition_for_record;
 use quorate_model::meta::Owner;
-use quorate_model::meta::schedules::{Definition, Schedule, ScheduleChange, ScheduleCommand, ScheduleRejected};
+use quorate_model::meta::schedules::{Definition, Schedule, ScheduleChange, ScheduleCommand, ScheduleRejected, Timing};
 use quorate_model::{ClusterMap, MetaCommand, MetaRejected, Reason, ScheduleName, TopicName, TopicState};
 use quorate_proto::v1;
 
-use super::convert;
 use super::engine::{Named, manual_run};
+use super::{convert, warnings};
 use crate::log::convert::paging::Paging;
 use crate::log::rules::{Origin, TopicRules};
 use crate::platform::deadline::Deadline;
@@ -63,6 +63,7 @@ impl Session {
         // The definition is validated before the topic is looked up, so that the schedules in a file can be checked
         // before their topics are created.
         let (timing, missed, message) = convert::definition(schedule)?;
+        self.check_unambiguous(&name, &timing).await?;
         let topic = self.cluster.topic(topic.as_str()).await?;
         self.cluster.check_open(topic.id).await?;
         let definition = Definition { topic: topic.id, timing, missed, message };
@@ -90,6 +91,16 @@ impl Session {
             self.wire_schedule(&map, &name, &replaced, None)
         };
         Ok(v1::PutScheduleResponse { schedule: Some(schedule), changed })
+    }
+
+    /// Refuses an ambiguous timing, unless the schedule has it already.
+    async fn check_unambiguous(&self, name: &ScheduleName, timing: &Timing) -> Result<(), ApiError> {
+        let Some(refusal) = warnings::refusal(timing) else { return Ok(()) };
+        let has_it = |map: &ClusterMap| {
+            let stored = map.schedules().get(name)?;
+            warnings::has_same_rhythm(&stored.definition.timing, timing).then_some(())
+        };
+        self.cluster.find(has_it).await?.ok_or(refusal)
     }
 
     async fn handle_get_schedule(
@@ -127,7 +138,7 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::PauseScheduleResponse, ApiError> {
         let (name, _) = self.changeable(&request.name, deadline).await?;
-        // A pause must also work while the clocks disagree. A wrong time changes only the count of dropped occurrences.
+        // A pause must also work while the clocks disagree. A wrong time changes only which occurrences were due.
         self.change_schedule(name.clone(), ScheduleChange::PauseAt(self.now_ms()), deadline).await?;
         Ok(v1::PauseScheduleResponse { schedule: Some(self.described(name, deadline).await?) })
     }

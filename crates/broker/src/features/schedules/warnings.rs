@@ -1,6 +1,10 @@
-//! Warns of timings that are valid, but probably don't mean what their user intended.
+//! Finds ambiguous timings, which are valid but probably don't mean what their user intended. A new one is refused. A
+//! stored one keeps its meaning, and gets a warning.
 
+use quorate_model::Reason;
 use quorate_model::meta::schedules::Timing;
+
+use crate::platform::error::ApiError;
 
 const DAY_SECONDS: u64 = 86_400;
 const INTERVAL_SECONDS_MAX: u64 = 366 * DAY_SECONDS;
@@ -35,11 +39,41 @@ pub(super) fn of(timing: &Timing) -> Vec<String> {
             let texts = Vec::from_iter(expression.split_whitespace());
             let fields = texts.iter().zip(&FIELDS);
             let long_steps = fields.filter_map(|(text, field)| text.split(',').find_map(|item| long_step(item, field)));
-            long_steps.chain(day_step_of_one(&texts)).collect()
+            long_steps.chain(day_step(&texts)).collect()
         }
         Timing::Interval(interval_ms) | Timing::IntervalFrom { interval_ms, .. } => {
             Vec::from_iter(calendar_interval(interval_ms / 1_000))
         }
+    }
+}
+
+/// The error for an ambiguous timing.
+pub(super) fn refusal(timing: &Timing) -> Option<ApiError> {
+    let warnings = of(timing);
+    if warnings.is_empty() {
+        return None;
+    }
+    let refuse = |field: &str, value: &str| {
+        let text = format!("{field}: {value:?} is ambiguous: {}", warnings.join("; "));
+        ApiError::new(Reason::InvalidArgument, text).with("field", &field).with("value", &value)
+    };
+    Some(match timing {
+        Timing::Cron { expression, .. } => refuse("cron", expression),
+        Timing::Interval(interval_ms) | Timing::IntervalFrom { interval_ms, .. } => {
+            refuse("interval", &format!("{}s", interval_ms / 1_000))
+        }
+    })
+}
+
+/// Whether two timings have the same expression or interval, whatever their zones and starts are.
+pub(super) fn has_same_rhythm(one: &Timing, other: &Timing) -> bool {
+    match (one, other) {
+        (Timing::Cron { expression: one, .. }, Timing::Cron { expression: other, .. }) => one == other,
+        (
+            Timing::Interval(one) | Timing::IntervalFrom { interval_ms: one, .. },
+            Timing::Interval(other) | Timing::IntervalFrom { interval_ms: other, .. },
+        ) => one == other,
+        _ => false,
     }
 }
 
@@ -57,25 +91,44 @@ fn long_step(item: &str, field: &Field) -> Option<String> {
     Some(format!("the step of `{item}` is longer than the {name} field, so it matches {cycle}; {advice}"))
 }
 
-/// The warning for an expression such as `0 9 */1 * MON`, which other schedulers run only on Mondays. Here `*/1` counts
-/// as a restriction, and a day needs to match only one of two restricted day fields, so the expression runs daily.
-fn day_step_of_one(fields: &[&str]) -> Option<String> {
-    let &[_, _, day, _, weekday] = fields else { return None };
-    let is_step_of_one = |field: &str| {
-        let parts = field.split_once('/');
-        parts.is_some_and(|(range, step)| matches!(range, "*" | "?" | "") && step.trim_start_matches('0') == "1")
-    };
-    let (step, other) = if is_step_of_one(day) { (day, weekday) } else { (weekday, day) };
-
-    let is_other_unrestricted = is_step_of_one(other) || matches!(other.split(',').next(), Some("*" | "?"));
+/// The warning for an expression such as `0 9 */1 * MON`. In Debian's cron, a day must match both day fields if one of
+/// them begins with `*`. Here a step counts as a restriction, and a day needs to match only one of two restricted
+/// fields, so that expression runs daily instead of weekly.
+fn day_step(fields: &[&str]) -> Option<String> {
+    let &[minute, hour, day, month, weekday] = fields else { return None };
+    let is_unrestricted = |field: &str| matches!(field.split(',').next(), Some("*" | "?"));
     let must_both_match = weekday.starts_with('+');
-    if !is_step_of_one(step) || is_other_unrestricted || must_both_match {
+    if is_unrestricted(day) || is_unrestricted(weekday) || must_both_match {
         return None;
     }
-    Some(format!(
-        "`{step}` makes every day match, because a day needs to match only one of the two day fields; you probably \
-         meant `*` instead, which leaves the choice of days to `{other}`"
-    ))
+
+    let with_days = |day: &str, weekday: &str| format!("`{minute} {hour} {day} {month} {weekday}`");
+    let is_step_of_one = |field: &str| wildcard_step(field).is_some_and(|step| step.trim_start_matches('0') == "1");
+    let daily = |step: &str, meant: String| {
+        let why = "because a day needs to match only one of the two day fields";
+        Some(format!("`{step}` makes every day match, {why}; you probably meant {meant}"))
+    };
+    match (is_step_of_one(day), is_step_of_one(weekday)) {
+        (true, true) => None,
+        (true, false) => daily(day, with_days("*", weekday)),
+        (false, true) => daily(weekday, with_days(day, "*")),
+        (false, false) => {
+            wildcard_step(day).or(wildcard_step(weekday))?;
+            let days = wildcard_step(day).map_or_else(|| day.to_owned(), |step| format!("1-31/{step}"));
+            let weekdays = wildcard_step(weekday).map_or_else(|| weekday.to_owned(), |step| format!("0-6/{step}"));
+            Some(format!(
+                "schedulers disagree on whether a day must match both day fields; you probably meant {}, where it \
+                 must, or else {}, where one is enough",
+                with_days(day, &format!("+{weekdays}")),
+                with_days(&days, &weekdays)
+            ))
+        }
+    }
+}
+
+/// The text after the slash in a field such as `*/2`.
+fn wildcard_step(field: &str) -> Option<&str> {
+    field.split_once('/').filter(|parts| matches!(parts.0, "*" | "?" | "")).map(|parts| parts.1)
 }
 
 fn calendar_interval(seconds: u64) -> Option<String> {
@@ -114,8 +167,10 @@ mod tests {
             (cron("0 0 */45 * *"), "once a month", "`45d`"),
             (cron("0 0 1 */18 *"), "once a year", "366 days"),
             (cron("0 0 * * */14"), "once a week", "`14d`"),
-            (cron("0 9 */1 * MON"), "every day", "`MON`"),
-            (cron("0 9 15 * */1"), "every day", "`15`"),
+            (cron("0 9 */1 * MON"), "every day", "`0 9 * * MON`"),
+            (cron("0 9 15 * */1"), "every day", "`0 9 15 * *`"),
+            (cron("0 9 */2 * MON"), "`0 9 1-31/2 * MON`", "`0 9 */2 * +MON`"),
+            (cron("0 9 15 * */2"), "`0 9 15 * 0-6/2`", "`0 9 15 * +0-6/2`"),
             (every("1month"), "30.44 days", "`0 0 1 * *`"),
             (every("3months"), "91.32 days", "`0 0 1 */3 *`"),
             (every("5months"), "152.20 days", "list the months"),
@@ -123,6 +178,18 @@ mod tests {
         ] {
             let warnings = of(&timing);
             assert!(matches!(&warnings[..], [text] if text.contains(real) && text.contains(meant)), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn the_expressions_that_a_refusal_suggests_are_accepted() {
+        for expression in ["0 9 */1 * MON", "0 9 15 * */1", "0 9 */2 * MON", "0 9 15 * */2", "0 9 */2 * */3"] {
+            let warning = of(&cron(expression)).concat();
+            let suggested = Vec::from_iter(warning.split('`').filter(|text| text.starts_with("0 9 ")));
+            assert!(!suggested.is_empty(), "{warning}");
+            for timing in suggested.into_iter().map(cron) {
+                assert!(refusal(&timing).is_none() && super::super::engine::Times::of(&timing).is_ok(), "{timing:?}");
+            }
         }
     }
 
@@ -135,7 +202,8 @@ mod tests {
 
     #[test]
     fn steps_within_their_fields_and_plain_intervals_have_no_warning() {
-        for timing in [cron("*/60 */24 */31 */12 */7"), cron("@monthly"), every("30d"), every("1s")] {
+        for timing in [cron("*/60 */24 */31 */12 *"), cron("0 0 * * */7"), cron("@monthly"), every("30d"), every("1s")]
+        {
             assert!(of(&timing).is_empty(), "{timing:?}");
         }
     }

@@ -1,7 +1,7 @@
 //! The periods in which schedules ran, until they were paused or got a new timing.
 //!
-//! The occurrences that were still due at that moment are dropped. Only the partition's leader knows which those are,
-//! and the partition may have no leader just then. So the metadata remembers the period, and the leader counts later.
+//! The occurrences that were still due at that moment are kept. Only the partition's leader knows which those are, so
+//! the metadata remembers the period, and the leader publishes them once the schedule runs again.
 
 use std::sync::Arc;
 
@@ -13,8 +13,7 @@ use crate::meta::maps::SharedMap;
 use crate::meta::{ClusterMap, MetaMachine};
 use crate::names::ScheduleName;
 
-/// The most periods that are remembered for one schedule. A partition's leader counts a period's dropped occurrences
-/// within a second, so the oldest periods can be forgotten.
+/// The most periods that are remembered for one schedule. The oldest is forgotten, with any occurrences still due.
 const PERIODS_MAX: usize = 4;
 /// The most schedules for which periods are remembered. All periods together then take under 1 MiB.
 const SCHEDULES_MAX: usize = 500;

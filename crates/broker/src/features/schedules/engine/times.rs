@@ -78,9 +78,14 @@ impl Times {
     /// Decides which of the due occurrences after `through_ms` are published, and which are missed. Returns `None` if
     /// none is due. After long downtime one call may handle only a part of them, so call again with the result's
     /// `through_ms`.
-    pub(crate) fn due(&self, mut through_ms: u64, now_ms: u64, policy: Missed) -> Option<Due> {
+    pub(crate) fn due(&self, through_ms: u64, now_ms: u64, policy: Missed) -> Option<Due> {
+        self.due_until(through_ms, now_ms, now_ms, policy)
+    }
+
+    /// Like [`due`](Self::due), for the occurrences up to `until_ms`, which isn't after `now_ms`.
+    pub(crate) fn due_until(&self, mut through_ms: u64, until_ms: u64, now_ms: u64, policy: Missed) -> Option<Due> {
         let is_late = |planned_ms: u64| now_ms - planned_ms > LATE_AFTER_MS;
-        let first_ms = self.after(through_ms).filter(|first_ms| *first_ms <= now_ms)?;
+        let first_ms = self.after(through_ms).filter(|first_ms| *first_ms <= until_ms)?;
         let kept = match policy {
             _ if !is_late(first_ms) => COUNTED_MAX,
             Missed::Latest | Missed::Skip => 1,
@@ -88,14 +93,15 @@ impl Times {
         };
         let mut missed = 0;
         if let Self::Interval { interval_ms, .. } = self {
-            missed = ((now_ms - first_ms) / interval_ms + 1).saturating_sub(kept as u64);
+            missed = ((until_ms - first_ms) / interval_ms + 1).saturating_sub(kept as u64);
             through_ms = first_ms + missed * interval_ms - 1;
         }
         // If very many occurrences are due, this step only counts `COUNTED_MAX` of them as missed. It leaves at least
         // three, which a cron expression spreads over two minutes or more, so the next step still begins with a late
         // one and applies the policy.
         let most = COUNTED_MAX + kept + 2;
-        let mut times = Vec::from_iter(self.all_after(through_ms).take_while(|it| *it <= now_ms).take(most));
+        let mut times =
+            Vec::from_iter(self.all_after(through_ms).take_while(|time_ms| *time_ms <= until_ms).take(most));
         if times.len() == most {
             return Some(Due { published: Vec::new(), missed: COUNTED_MAX as u64, through_ms: times[COUNTED_MAX - 1] });
         }

@@ -111,10 +111,7 @@ impl Timetable {
             {
                 partition.remove(&name);
             }
-            // A paused schedule is visited once, to count the occurrences that the pause has dropped.
-            let schedule =
-                map.schedules().get(&name).filter(|it| !it.is_paused || !map.ended_periods(&name).is_empty());
-            if let Some(schedule) = schedule
+            if let Some(schedule) = map.schedules().get(&name).filter(|schedule| !schedule.is_paused)
                 && let Some((id, group)) = partition_of(map, schedule)
             {
                 let entry = Entry { schedule: Arc::clone(schedule), wake_ms: 0, problem: String::new(), retries: 0 };
@@ -175,7 +172,7 @@ impl Timetable {
             let Some(mut entry) = partition.remove(&name) else { continue };
             if entry.schedule == schedule {
                 entry.retries = if is_passing { entry.retries.saturating_add(1) } else { 0 };
-                let is_reported = !schedule.is_paused && (!is_passing || entry.retries > RETRIES_UNREPORTED);
+                let is_reported = !is_passing || entry.retries > RETRIES_UNREPORTED;
                 entry.wake_ms = wake_ms;
                 entry.problem = if is_reported { problem } else { String::new() };
             }

@@ -17,9 +17,8 @@ pub(super) struct Pending {
     pub(super) times: Times,
     pub(super) progress: ScheduleProgress,
     pub(super) details: ProgressDetails,
-    /// Set if the occurrences belong to a period that a pause or a new timing has ended. The occurrences up to this
-    /// time are then counted as dropped, and not published.
-    pub(super) dropped_until_ms: Option<u64>,
+    /// Set if the occurrences belong to a period that a pause or a new timing has ended at this time.
+    pub(super) ended_ms: Option<u64>,
 }
 
 /// The result of handling the occurrences that are due.
@@ -33,9 +32,8 @@ pub(super) struct Advance {
 }
 
 impl Pending {
-    /// Returns the dropped occurrences of an ended period, or else the occurrences of the present timing. The dropped
-    /// occurrences come first, because they couldn't be counted once the progress has passed them. Returns `None` if
-    /// the schedule is paused and has no dropped occurrences.
+    /// Returns the occurrences that were still due when a period ended, or else those of the present timing. The ended
+    /// periods come first, because the progress only moves forward. The schedule isn't paused.
     ///
     /// `stored` and `details` are the schedule's progress in its partition.
     pub(super) fn of(
@@ -44,25 +42,22 @@ impl Pending {
         details: ProgressDetails,
         periods: &[EndedPeriod],
         now_ms: u64,
-    ) -> Result<Option<Self>, ApiError> {
+    ) -> Result<Self, ApiError> {
         let (_, schedule) = named;
-        let pending = |times: Times, through_ms: u64, dropped_until_ms: Option<u64>| {
+        let pending = |times: Times, through_ms: u64, ended_ms: Option<u64>| {
             let progress = ScheduleProgress { through_ms, ..stored };
-            Self { named: named.clone(), times, progress, details, dropped_until_ms }
+            Self { named: named.clone(), times, progress, details, ended_ms }
         };
 
-        // A wrong clock can have put the end of a period into the future. It must not drop occurrences of the present.
-        let latest_end_ms = if schedule.is_paused { now_ms } else { now_ms.min(schedule.since_ms) };
+        // A wrong clock can have put the end of a period into the future. It must not cover the present period.
+        let latest_end_ms = now_ms.min(schedule.since_ms);
         for period in periods.iter().filter(|period| period.until_ms > stored.through_ms) {
             let Ok(times) = Times::of(&period.timing) else { continue };
             let through_ms = stored.through_ms.max(period.since_ms);
             let until_ms = period.until_ms.min(latest_end_ms);
             if times.after(through_ms).is_some_and(|first_ms| first_ms <= until_ms) {
-                return Ok(Some(pending(times, through_ms, Some(until_ms))));
+                return Ok(pending(times, through_ms, Some(until_ms)));
             }
-        }
-        if schedule.is_paused {
-            return Ok(None);
         }
 
         let through_ms = stored.through_ms.max(schedule.since_ms);
@@ -85,7 +80,7 @@ impl Pending {
         let passed = has_moved.then(|| times.count(handled_ms, through_ms)).flatten().map_or(0, |(count, _)| count);
         let mut pending = pending(times, through_ms.max(handled_ms), None);
         pending.details.clock_skipped = pending.details.clock_skipped.saturating_add(passed);
-        Ok(Some(pending))
+        Ok(pending)
     }
 
     /// The time of the first occurrence.
@@ -100,17 +95,18 @@ impl Pending {
             Advance { published: Vec::new(), progress: self.progress, details: self.details, wake_ms: now_ms };
         let before_ms = self.progress.through_ms;
 
-        if let Some(until_ms) = self.dropped_until_ms {
-            let (count, last_ms) = self.times.count(before_ms, until_ms).unwrap_or((0, before_ms));
-            next.progress.through_ms = last_ms;
-            next.details.dropped = next.details.dropped.saturating_add(count);
-        } else {
-            if let Some(due) = self.times.due(before_ms, now_ms, schedule.definition.missed) {
-                next.progress.through_ms = due.through_ms;
-                next.progress.published = next.progress.published.saturating_add(due.published.len() as u64);
-                next.progress.missed = next.progress.missed.saturating_add(due.missed);
-                next.published = due.published;
-            }
+        let policy = schedule.definition.missed;
+        let due = match self.ended_ms {
+            Some(ended_ms) => self.times.due_until(before_ms, ended_ms.min(now_ms), now_ms, policy),
+            None => self.times.due(before_ms, now_ms, policy),
+        };
+        if let Some(due) = due {
+            next.progress.through_ms = due.through_ms;
+            next.progress.published = next.progress.published.saturating_add(due.published.len() as u64);
+            next.progress.missed = next.progress.missed.saturating_add(due.missed);
+            next.published = due.published;
+        }
+        if self.ended_ms.is_none() {
             let local_ms = self.times.local_time(next.progress.through_ms);
             next.details.local = local_ms.map(|through_ms| LocalProgress { since_ms: schedule.since_ms, through_ms });
             next.wake_ms = self.times.after(next.progress.through_ms).unwrap_or(u64::MAX);
@@ -161,7 +157,9 @@ mod tests {
             let mut published = Vec::new();
             loop {
                 let pending = Pending::of(&named, self.progress, self.details, periods, now_ms).unwrap();
-                let Some(pending) = pending.filter(|it| it.first_ms() <= now_ms) else { return published };
+                if pending.first_ms() > now_ms {
+                    return published;
+                }
                 let next = pending.advance(now_ms);
                 published.extend(next.published);
                 self.progress = next.progress;
@@ -171,23 +169,31 @@ mod tests {
     }
 
     #[test]
-    fn occurrences_due_before_a_pause_count_as_dropped_and_those_during_it_are_not_counted() {
-        let running = schedule(cron("* * * * *", "UTC"), DAY);
-        let mut stored = Stored::default();
-        assert_eq!(stored.visit(running.clone(), &[], DAY + MINUTE), [DAY + MINUTE]);
-
-        let periods =
-            [EndedPeriod { timing: running.definition.timing.clone(), since_ms: DAY, until_ms: DAY + 20 * HOUR }];
-        assert!(stored.visit(Schedule { is_paused: true, ..running.clone() }, &periods, DAY + 21 * HOUR).is_empty());
-        assert_eq!(stored.details.dropped, 20 * 60 - 1);
-
+    fn occurrences_due_before_a_pause_follow_the_policy_after_the_resume_and_those_during_it_are_not_counted() {
+        let timing = cron("* * * * *", "UTC");
+        let periods = [EndedPeriod { timing: timing.clone(), since_ms: DAY, until_ms: DAY + 3 * MINUTE }];
         let next_ms = DAY + 22 * HOUR + MINUTE;
-        assert_eq!(stored.visit(Schedule { since_ms: DAY + 22 * HOUR, ..running }, &periods, next_ms), [next_ms]);
-        assert_eq!((stored.details.dropped, stored.progress.missed), (20 * 60 - 1, 0));
+        for (policy, kept) in [(Missed::All(100), &[2, 3][..]), (Missed::Latest, &[3]), (Missed::Skip, &[])] {
+            let mut running = schedule(timing.clone(), DAY);
+            running.definition.missed = policy;
+            let mut stored = Stored::default();
+            assert_eq!(stored.visit(running.clone(), &[], DAY + MINUTE), [DAY + MINUTE]);
+
+            let expected = Vec::from_iter(kept.iter().map(|minute| DAY + minute * MINUTE).chain([next_ms]));
+            assert_eq!(stored.visit(Schedule { since_ms: DAY + 22 * HOUR, ..running }, &periods, next_ms), expected);
+            assert_eq!((stored.details.dropped, stored.progress.missed), (0, 2 - kept.len() as u64));
+        }
     }
 
     #[test]
-    fn due_occurrences_of_replaced_timings_count_as_dropped_before_the_new_timing_publishes() {
+    fn a_resume_that_catches_up_publishes_the_occurrences_due_before_the_pause_once() {
+        let periods = [EndedPeriod { timing: Timing::Interval(HOUR), since_ms: DAY, until_ms: DAY + HOUR }];
+        let published = Stored::default().visit(schedule(Timing::Interval(HOUR), DAY), &periods, DAY + 2 * HOUR);
+        assert_eq!(published, [DAY + HOUR, DAY + 2 * HOUR]);
+    }
+
+    #[test]
+    fn due_occurrences_of_replaced_timings_are_published_before_those_of_the_new_timing() {
         let periods = [
             EndedPeriod { timing: Timing::Interval(MINUTE), since_ms: DAY, until_ms: DAY + 3 * MINUTE },
             EndedPeriod {
@@ -198,8 +204,10 @@ mod tests {
         ];
         let mut stored = Stored::default();
         let hourly = schedule(Timing::Interval(HOUR), DAY + 45 * MINUTE);
-        assert_eq!(stored.visit(hourly, &periods, DAY + HOUR), [DAY + HOUR]);
-        assert_eq!((stored.details.dropped, stored.progress.missed), (3 + 2, 0));
+        assert_eq!(
+            stored.visit(hourly, &periods, DAY + HOUR),
+            [1, 2, 3, 30, 40, 60].map(|minute| DAY + minute * MINUTE)
+        );
     }
 
     #[test]

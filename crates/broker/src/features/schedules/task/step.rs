@@ -71,22 +71,16 @@ pub(super) async fn visit(broker: &Broker, Visit { group, partition, schedules }
     let mut pending = Vec::new();
     for (named, (stored, details)) in schedules.into_iter().zip(progresses) {
         match Pending::of(&named, stored, details, map.ended_periods(&named.0), now_ms) {
-            Ok(Some(next)) => match next.first_ms() {
+            Ok(next) => match next.first_ms() {
                 first_ms if first_ms <= now_ms => pending.push(next),
                 first_ms => results.push(visited(named, first_ms)),
             },
-            Ok(None) => results.push(visited(named, u64::MAX)),
             Err(error) => results.push(failed(named, &error, now_ms)),
         }
         tokio::task::consume_budget().await;
     }
     drop(map);
 
-    // Dropped occurrences are counted in a step without messages, because a full queue accepts only such a step. The
-    // other schedules get no result, and so stay due.
-    if pending.iter().any(|it| it.dropped_until_ms.is_some()) {
-        pending.retain(|it| it.dropped_until_ms.is_some());
-    }
     if !pending.is_empty() {
         let names = Vec::from_iter(pending.iter().map(|it| it.named.clone()));
         match Box::pin(publish(broker, &group, partition, seen, pending)).await {
@@ -196,7 +190,7 @@ impl Step<'_> {
     /// Adds the due occurrences of a schedule, and returns the time of its next visit.
     async fn add(&mut self, pending: &Pending) -> Result<u64, ApiError> {
         let (name, schedule) = &pending.named;
-        if let Some(revoked) = self.map.schedule_revoked(schedule).filter(|_| pending.dropped_until_ms.is_none()) {
+        if let Some(revoked) = self.map.schedule_revoked(schedule) {
             return Err(ApiError::new(Reason::PermissionDenied, revoked.to_string()));
         }
         let Advance { published, progress, details, wake_ms } = pending.advance(self.now_ms);
