@@ -35,6 +35,9 @@ type cursor struct {
 	// With Last, the start offset may lie before the oldest message that is kept.
 	mayPrecedeLog bool
 	floor         uint64 // Messages before this offset are skipped, once such a start has moved to the oldest message.
+	// Whether the program may have messages from before next, and so needs the tombstones that delete them.
+	isResumed bool
+	compacted uint64 // How far the log was compacted when reading began. Earlier tombstones aren't needed.
 }
 
 func (c cursor) isFinished() bool {
@@ -43,7 +46,7 @@ func (c cursor) isFinished() bool {
 
 func (c *cursor) advance(offset uint64) {
 	if c.next.kind != positionOffset || offset > c.next.number {
-		c.next, c.mayPrecedeLog = AtOffset(min(offset, c.end)), false
+		c.next, c.mayPrecedeLog, c.isResumed = AtOffset(min(offset, c.end)), false, true
 	}
 }
 
@@ -81,6 +84,9 @@ func FromOffsets(offsets map[uint32]uint64) ReaderOption {
 
 // ResumeFrom continues at the [Reader.Offsets] of an earlier reader. A partition without an offset, such as one that
 // was added since, starts at its oldest message, or at the time of [AtTime]. Without any offsets, [From] applies.
+//
+// A reader that starts at an offset fails with [ErrCompactedPast] if compaction has removed a later tombstone. Drop
+// what you have read then, and read from the start.
 func ResumeFrom(offsets map[uint32]uint64) ReaderOption {
 	return func(s *readerSettings) { s.offsets, s.isResumed = offsets, len(offsets) > 0 }
 }
@@ -133,9 +139,9 @@ func (c *Client) NewReader(ctx context.Context, topic string, options ...ReaderO
 		}
 	}
 	for _, index := range partitions {
-		at, end := cursor{next: r.start, end: math.MaxUint64}, ends[index]
+		at, end := cursor{next: r.start, end: math.MaxUint64, isResumed: r.start.kind == positionOffset}, ends[index]
 		if offset, ok := r.offsets[index]; ok {
-			at.next = AtOffset(offset)
+			at.next, at.isResumed = AtOffset(offset), true
 		} else if r.start.kind == positionLatest || r.start.kind == positionLast {
 			at.next, at.mayPrecedeLog = AtOffset(end-min(end, r.start.number)), r.start.kind == positionLast
 		}
@@ -248,7 +254,7 @@ func (r *Reader) Messages(ctx context.Context) iter.Seq2[ReceivedMessage, error]
 					return
 				}
 				at := r.cursorIn(r.cursors, wire.Partition)
-				at.end = chunk.end
+				at.end, at.compacted = chunk.end, chunk.compacted
 				at.advance(wire.Offset + 1)
 				r.cursors[wire.Partition] = at
 				if !yield(message, unopened) {
@@ -275,10 +281,10 @@ func (r *Reader) cursorIn(cursors map[uint32]cursor, index uint32) cursor {
 	return cursor{end: math.MaxUint64}
 }
 
-// readChunk holds messages of one partition, and the end of its cursor when they were fetched.
+// readChunk holds messages of one partition, and two fields of its cursor when they were fetched.
 type readChunk struct {
-	messages []*pb.ReceivedMessage
-	end      uint64
+	messages       []*pb.ReceivedMessage
+	end, compacted uint64
 }
 
 // fetcher reads ahead of one iteration.
@@ -324,9 +330,13 @@ func (f *fetcher) serveInZone(ctx context.Context, s *assignedStream) *Error {
 func (f *fetcher) serve(ctx context.Context, s *assignedStream) *Error {
 	r := f.reader
 	request := &pb.ReadRequest{Topic: r.topic.name, StopAtEnd: r.stopAtEnd, Filter: r.filter}
+	request.CompactedOffsets = map[uint32]uint64{}
 	for _, index := range s.partitions {
-		start := f.update(index, func(*cursor) {}).next.toWire()
-		request.Partitions = append(request.Partitions, &pb.PartitionPosition{Partition: index, Start: start})
+		at := f.update(index, func(*cursor) {})
+		request.Partitions = append(request.Partitions, &pb.PartitionPosition{Partition: index, Start: at.next.toWire()})
+		if at.isResumed {
+			request.CompactedOffsets[index] = at.compacted
+		}
 	}
 	err := r.read(ctx, s.route, request, func(response *pb.ReadResponse) *Error { return f.accept(s, response) })
 	if err.Reason != ErrOffsetOutOfRange {
@@ -362,9 +372,14 @@ func (f *fetcher) accept(s *assignedStream, response *pb.ReadResponse) *Error {
 		index, next = last.Partition, last.Offset+1
 		at := f.update(index, func(*cursor) {})
 		isUnwanted := func(m *pb.ReceivedMessage) bool { return m.Offset < at.floor || m.Offset >= at.end }
-		if !f.emit(s, readChunk{slices.DeleteFunc(messages, isUnwanted), at.end}) {
+		if !f.emit(s, readChunk{slices.DeleteFunc(messages, isUnwanted), at.end, at.compacted}) {
 			return contextError(f.ctx, nil)
 		}
+	case *pb.ReadResponse_Started_:
+		for index, offset := range content.Started.CompactedOffsets {
+			f.update(index, func(at *cursor) { at.compacted = offset })
+		}
+		return nil
 	case *pb.ReadResponse_Deleted_:
 		f.update(content.Deleted.Partition, func(at *cursor) { at.extendFor(content.Deleted) })
 		return nil

@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"context"
 	"iter"
-	"maps"
-	"slices"
 	"time"
 
 	pb "example.com/quorate/sdks/go/quoratev1"
@@ -52,7 +50,7 @@ func OnlyNew() WatchOption { return func(s *watchSettings) { s.onlyNew = true } 
 // [WithLeaderTimeout].
 func (s *Store) Watch(ctx context.Context, prefix string, options ...WatchOption) iter.Seq2[Change, error] {
 	return func(yield func(Change, error) bool) {
-		w := &watch{store: s, prefix: prefix, yield: yield, positions: map[uint32]*pb.WatchPosition{}}
+		w := &watch{store: s, prefix: prefix, yield: yield}
 		for _, option := range options {
 			option(&w.watchSettings)
 		}
@@ -69,7 +67,7 @@ type watch struct {
 	prefix string
 	yield  func(Change, error) bool
 
-	positions    map[uint32]*pb.WatchPosition // The positions after the changes that the program has got.
+	resumeToken  string // Resumes after the changes that the program has got.
 	isCaughtUp   bool
 	isStopped    bool // The program has left its loop.
 	pauses       backoff
@@ -103,8 +101,8 @@ func (w *watch) run(ctx context.Context) *Error {
 			w.failingSince = time.Now()
 		}
 		switch {
-		case isBehind && len(w.positions) > 0:
-			clear(w.positions)
+		case isBehind && w.resumeToken != "":
+			w.resumeToken = ""
 			w.onlyNew, w.isCaughtUp, w.failingSince = false, false, time.Time{}
 			if !w.yield(Change{Kind: ChangeReset}, nil) {
 				return nil
@@ -127,14 +125,14 @@ func (w *watch) follow(ctx context.Context) *Error {
 	if !isConnected {
 		return c.router.noConnection()
 	}
-	calling, cancel := context.WithCancel(ctx)
+	calling, cancel := c.router.whileAnswering(ctx, to.node)
 	defer cancel()
 	call, failure := c.begin(calling, route{node: to.node})
 	if failure != nil {
 		return failure
 	}
 	stream, err := pb.NewKeyValueServiceClient(to.node.conn).WatchValues(call.ctx, &pb.WatchValuesRequest{
-		Store: w.store.name, Prefix: w.prefix, OnlyNew: w.onlyNew, Positions: slices.Collect(maps.Values(w.positions)),
+		Store: w.store.name, Prefix: w.prefix, OnlyNew: w.onlyNew, ResumeToken: w.resumeToken,
 	})
 	if err != nil {
 		return call.failed(err)
@@ -144,7 +142,7 @@ func (w *watch) follow(ctx context.Context) *Error {
 		if err != nil {
 			return call.failed(err)
 		}
-		if !isFirst { // The first response only lists the positions, so it is no progress.
+		if !isFirst { // The first response has only a token, so it is no progress.
 			w.pauses, w.failingSince = backoff{}, time.Time{}
 		}
 		idle := time.AfterFunc(c.idleTimeout, cancel)
@@ -173,9 +171,7 @@ func (w *watch) deliver(ctx context.Context, response *pb.WatchValuesResponse) b
 			return false
 		}
 	}
-	for _, position := range response.Positions {
-		w.positions[position.Partition] = position
-	}
+	w.resumeToken = response.ResumeToken
 	if response.CaughtUp && !w.isCaughtUp {
 		w.isCaughtUp = true
 		return emit(Change{Kind: ChangeCaughtUp})

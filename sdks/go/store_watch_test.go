@@ -148,6 +148,31 @@ func TestWatchResetsAfterFallingBehindCompaction(t *testing.T) {
 	w.yields("reset", "put kept 1", "put new 3", "caught up")
 }
 
+func TestAReaderContinuesBeforeARemovedTombstoneOnlyIfItBeganAfterTheRemoval(t *testing.T) {
+	f := setUp(t)
+	s := f.store(quorate.WithCompaction(quorate.Compaction{TombstoneRetention: time.Millisecond}))
+	must(s.Put(f.ctx, "kept", []byte("1")))
+	must(s.Put(f.ctx, "gone", []byte("2")))
+	f.ok(s.Delete(f.ctx, "gone"))
+	must(s.Put(f.ctx, "last", []byte("3")))
+	f.eventually("the tombstone is removed", func() bool {
+		f.compact()
+		return len(f.read(f.name)) == 2
+	})
+	nextKey := func(reader *quorate.Reader) (string, error) {
+		for message, err := range reader.Messages(f.ctx) {
+			return message.OrderingKey, err
+		}
+		return "", nil
+	}
+
+	fresh := must(f.client.NewReader(f.ctx, f.name))
+	f.equal(must(nextKey(fresh)), "kept")
+	resumed := must(f.client.NewReader(f.ctx, f.name, quorate.ResumeFrom(fresh.Offsets())))
+	f.fails(errorOf(nextKey(resumed)), quorate.ErrCompactedPast)
+	f.equal(must(nextKey(fresh)), "last") // Each iteration makes a new call.
+}
+
 func TestWatchResetsAfterAnOffsetOutOfRange(t *testing.T) {
 	var refusals atomic.Int64
 	f := setUp(t, afterResponses(func(response any) error {
@@ -159,7 +184,7 @@ func TestWatchResetsAfterAnOffsetOutOfRange(t *testing.T) {
 	s := f.store()
 	w := f.watch(s.Watch(f.ctx, ""))
 	w.yields("caught up")
-	refusals.Store(3) // Only the first one meets a watch with positions.
+	refusals.Store(3) // Only the first one meets a watch with a token.
 	must(s.Put(f.ctx, "a", []byte("1")))
 	w.yields("reset", "put a 1", "caught up")
 }

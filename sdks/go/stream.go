@@ -137,22 +137,6 @@ func (s *Stream) Last(ctx context.Context) (*ReceivedMessage, Version, error) {
 // Delete deletes the stream's events and snapshots, and returns the number of events. The stream keeps its version. If
 // that isn't the expected one, it fails with [ErrVersionMismatch].
 func (s *Stream) Delete(ctx context.Context, expected Version) (uint64, error) {
-	// Snapshots go first, so that none outlives its events.
-	snapshots := s.snapshots()
-	_, err := s.client.router.resolve(ctx, snapshots.topic)
-	if err == nil {
-		_, err = snapshots.delete(ctx, AnyVersion)
-	}
-	// A caller who can't see the topic can't load its snapshots either.
-	_, isVisible := s.client.router.lookUp(snapshots.topic)
-	isAbsent := errors.Is(err, ErrTopicNotFound) || errors.Is(err, ErrTopicNotKeyed) || errors.Is(err, ErrInvalidName)
-	if err != nil && !isAbsent && (isVisible || !errors.Is(err, ErrPermissionDenied)) {
-		return 0, err
-	}
-	return s.delete(ctx, expected)
-}
-
-func (s *Stream) delete(ctx context.Context, expected Version) (uint64, error) {
 	// Without an expected version, a repetition would also delete events that were appended since.
 	conn := retryingConn{client: s.client, isIdempotent: cmp.Or(expected, AnyVersion) != AnyVersion}
 	request := &pb.DeleteStreamRequest{Topic: s.topic, Key: s.key, ExpectedVersion: string(expected)}

@@ -50,7 +50,9 @@ fn a_deleted_stream_loses_its_events_and_snapshots_and_keeps_its_version() {
     let next = runtime.block_on(accounts.append("a", version, [Message::new("3"), Message::new("4")])).unwrap();
     assert_eq!(runtime.block_on(accounts.load::<Count>("a")).unwrap(), (Count(2), next));
 
+    runtime.block_on(accounts.snapshot("a", next, &Count(2))).unwrap();
     let answer = curl(&cluster.node(leader % 3 + 1).client, "topics/accounts/streams/a", &["-X", "DELETE"]);
     assert_eq!(answer, serde_json::json!({ "deleted": 2, "version": next.to_string() }));
+    assert_eq!(runtime.block_on(accounts.load::<Count>("a")).unwrap(), (Count(0), next));
     cluster.line("stream delete accounts a --expect 7").fails(2, &["is no version"]);
 }

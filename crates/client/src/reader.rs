@@ -42,6 +42,7 @@ pub struct ReaderBuilder {
     offsets: BTreeMap<u32, u64>,
     stop_at_end: bool,
     waits_for_ends: bool,
+    is_fresh: bool,
     zone: Option<String>,
     /// The follower to try first; `None`: read from the leader.
     follower: Option<u32>,
@@ -62,6 +63,7 @@ impl ReaderBuilder {
             offsets: BTreeMap::new(),
             stop_at_end: false,
             waits_for_ends: false,
+            is_fresh: false,
             zone: None,
             follower: None,
             aborted: None,
@@ -87,6 +89,9 @@ impl ReaderBuilder {
     /// Continues at the [`Reader::resume_positions`] of an earlier reader. A partition without a position, such as one
     /// that was added since, starts at its oldest record, or at the time of [`Start::Time`]. Without any positions,
     /// [`from`](Self::from) applies. With [`partition`](Self::partition), only the named partitions are read.
+    ///
+    /// The reader fails with `COMPACTED_PAST` if compaction has removed a tombstone after a position. Drop what you
+    /// have read then, and read from the start.
     pub fn resume_from(mut self, positions: impl IntoIterator<Item = (u32, u64)>) -> Self {
         self.resumed = positions.into_iter().collect();
         self
@@ -96,6 +101,13 @@ impl ReaderBuilder {
     /// the start of the others as it is.
     pub fn offsets(mut self, offsets: impl IntoIterator<Item = (u32, u64)>) -> Self {
         self.offsets = offsets.into_iter().collect();
+        self
+    }
+
+    /// Declares that the caller keeps no values from before the start offsets. Tombstones that compaction has already
+    /// removed then cause no `COMPACTED_PAST`.
+    pub fn afresh(mut self) -> Self {
+        self.is_fresh = true;
         self
     }
 
@@ -227,6 +239,9 @@ impl ReaderBuilder {
         let mut cursor = Cursor::new(start, self.stop_at_end);
         if self.zone.is_some() && matches!(start, Start::Offset(_)) {
             cursor.survey();
+        }
+        if self.is_fresh {
+            cursor.start_afresh();
         }
         cursor
     }

@@ -166,10 +166,15 @@ fn from_json<'a>(
 
     if route.form == Form::Read {
         request.insert("report_start".to_owned(), true.into());
-        // `Last-Event-ID` overrides the URL's `next_offsets`. The header is more recent, because `EventSource` repeats
-        // the URL unchanged when it reconnects.
-        if let Some(id) = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) {
-            request.insert("next_offsets".to_owned(), parse_event_id(&String::from_utf8_lossy(id.as_bytes()))?);
+    }
+    // `Last-Event-ID` overrides the URL's position. The header is more recent, because `EventSource` repeats the URL
+    // unchanged when it reconnects.
+    if let Some(id) = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) {
+        let id = String::from_utf8_lossy(id.as_bytes());
+        if route.form == Form::Read {
+            request.extend(parse_event_id(&id)?);
+        } else if input.get_field_by_name("resume_token").is_some() {
+            request.insert("resume_token".to_owned(), id.into_owned().into());
         }
     }
 

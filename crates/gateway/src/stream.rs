@@ -68,14 +68,27 @@ impl Format {
     }
 }
 
-/// Converts an event id, such as `0:12,1:7`, to the JSON form of `next_offsets`.
-pub(crate) fn parse_event_id(id: &str) -> Result<Json, Failure> {
-    let entry = |text: &str| {
-        let (partition, offset) = text.split_once(':')?;
-        Some((partition.parse::<u32>().ok()?.to_string(), Json::from(offset.parse::<u64>().ok()?)))
-    };
-    let offsets: Option<Map<String, Json>> = id.split(',').map(entry).collect();
-    offsets.map(Json::Object).ok_or_else(|| Failure::invalid("Last-Event-ID", id, "an event's id, such as 0:12,1:7"))
+/// Converts the id of a read's event, such as `0:12,1:7:40`, to the request's fields that resume the read. An entry has
+/// a partition, its next offset, and its compacted offset if the read hasn't passed that yet.
+pub(crate) fn parse_event_id(id: &str) -> Result<Map<String, Json>, Failure> {
+    let mut next_offsets = Map::new();
+    let mut compacted_offsets = Map::new();
+    for entry in id.split(',') {
+        let numbers: Option<Vec<u64>> = entry.split(':').map(|number| number.parse().ok()).collect();
+        match numbers.as_deref() {
+            Some(&[partition, next, ref compacted @ ..])
+                if compacted.len() <= 1 && u32::try_from(partition).is_ok() =>
+            {
+                next_offsets.insert(partition.to_string(), next.into());
+                compacted_offsets.extend(compacted.first().map(|offset| (partition.to_string(), Json::from(*offset))));
+            }
+            _ => return Err(Failure::invalid("Last-Event-ID", id, "an event's id, such as 0:12,1:7")),
+        }
+    }
+    let mut fields = Map::new();
+    fields.insert("next_offsets".to_owned(), next_offsets.into());
+    fields.insert("compacted_offsets".to_owned(), compacted_offsets.into());
+    Ok(fields)
 }
 
 /// An event stream whose only event is an error. It replaces an HTTP error status, because `EventSource` reconnects
@@ -94,6 +107,7 @@ pub(crate) fn response(route: &Route, body: Body, format: Format, is_resumed: bo
         output: route.rpc.output(),
         format,
         next_offsets: (route.form == Form::Read).then(BTreeMap::new),
+        compacted_offsets: BTreeMap::new(),
         has_started: false,
         is_resumed,
         unsent: Vec::new().into_iter(),
@@ -120,6 +134,8 @@ struct JsonChunks {
     format: Format,
     /// Only for `:read`: the next offset of each partition.
     next_offsets: Option<BTreeMap<u64, u64>>,
+    /// Only for `:read`: how far the partitions were compacted when the reader first began.
+    compacted_offsets: BTreeMap<u64, u64>,
     /// Whether the node has reported where each partition starts. Only then can a read resume from `next_offsets`.
     has_started: bool,
     is_resumed: bool,
@@ -163,7 +179,12 @@ impl JsonChunks {
     fn receive(&mut self, response: &DynamicMessage) -> Result<String, Failure> {
         let mut object = json::print(response);
         if self.next_offsets.is_none() {
-            return Ok(self.format.line(&object, None));
+            let token = object["resume_token"].as_str().filter(|_| self.format == Format::Events);
+            let id = token.map(|token| format!("id: {token}\n")).unwrap_or_default();
+            return Ok(id + &self.format.line(&object, None));
+        }
+        for (partition, offset) in object["started"]["compacted_offsets"].as_object().into_iter().flatten() {
+            self.compacted_offsets.extend(partition.parse::<u64>().ok().zip(offset.as_u64()));
         }
         if let Some(starts) = object["started"]["next_offsets"].as_object() {
             self.has_started = true;
@@ -204,6 +225,9 @@ impl JsonChunks {
             // The offset never moves back, although a lagging replica may report an end before the offset that the read
             // resumed from.
             offsets.entry(partition).and_modify(|known| *known = next.max(*known)).or_insert(next);
+            if self.compacted_offsets.get(&partition).is_some_and(|compacted| *compacted <= next) {
+                self.compacted_offsets.remove(&partition);
+            }
         }
     }
 
@@ -212,8 +236,14 @@ impl JsonChunks {
         if self.format == Format::Lines || !self.has_started {
             return String::new();
         }
-        let offsets = self.next_offsets.iter().flatten().map(|(partition, next)| format!("{partition}:{next}"));
-        format!("id: {}\n", offsets.collect::<Vec<_>>().join(","))
+        let mut entries = Vec::new();
+        for (partition, next) in self.next_offsets.iter().flatten() {
+            entries.push(match self.compacted_offsets.get(partition) {
+                Some(compacted) => format!("{partition}:{next}:{compacted}"),
+                None => format!("{partition}:{next}"),
+            });
+        }
+        format!("id: {}\n", entries.join(","))
     }
 
     fn end(&mut self, outcome: Result<(), Failure>) -> String {
@@ -225,6 +255,9 @@ impl JsonChunks {
                 let mut error = failure.json();
                 if self.has_started {
                     error["next_offsets"] = json!(offsets);
+                }
+                if !self.compacted_offsets.is_empty() {
+                    error["compacted_offsets"] = json!(self.compacted_offsets);
                 }
                 self.format.line(&error, Some("error"))
             }
@@ -260,7 +293,8 @@ mod tests {
     }
 
     fn started(partitions: u32) -> Content {
-        Content::Started(Started { next_offsets: (0..partitions).map(|partition| (partition, 0)).collect() })
+        let next_offsets = (0..partitions).map(|partition| (partition, 0)).collect();
+        Content::Started(Started { next_offsets, ..Default::default() })
     }
 
     fn messages(count: u64) -> Content {

@@ -137,7 +137,7 @@ reasons! {
         "Try again after the delay that the error names; the SDK does. `quorate topic get` names the subscription that needs the oldest message: add consumers to it, or raise the limit."
     CompactedPast "COMPACTED_PAST" FAILED_PRECONDITION No Surface
         "Compaction has removed tombstones or deletions that the reader hasn't seen, so it could keep deleted data."
-        "Drop what was read, and read again from the start. The SDK's watch signals a reset. A backup or mirror command of version 0.2 or older must be upgraded."
+        "Drop what was read, and read again from the start. The SDK's watch signals a reset. If readers can be away for longer, raise the topic's `--tombstone-retention`."
     ValueNotFound "VALUE_NOT_FOUND" NOT_FOUND NotApplicable Surface
         "The key-value store has no value for this key: it was never put, or was deleted."
         "Check the key. `quorate kv ls` lists the keys of a store."
@@ -258,12 +258,16 @@ reasons! {
     WouldDropMessages "WOULD_DROP_MESSAGES" FAILED_PRECONDITION No Surface
         "Deleting the subscription, or seeking it to a time, would drop messages that it has yet to finish."
         "Let its consumers finish them first. To drop them, add `--yes`, or set `force` in the request."
+    WouldMoveKeys "WOULD_MOVE_KEYS" FAILED_PRECONDITION No Surface
+        "New partitions would let messages overtake unfinished ones of their key, or be stored twice despite their ids."
+        "Pause the publishers until the messages are finished and the deduplication window has passed. To accept the \
+         risk, add `--yes`, or set `force` in the request."
     SnapshotTooLarge "SNAPSHOT_TOO_LARGE" FAILED_PRECONDITION No Surface
         "The subscription's acknowledged messages form too many separate ranges for a snapshot, or for a seek to one."
         "Acknowledge the oldest unacknowledged messages, or seek past them, and try again."
     DeliveryLost "DELIVERY_LOST" FAILED_PRECONDITION No Surface
-        "A message that the transaction acknowledges was acknowledged before, or its subscription was moved since. Nothing of the transaction happened."
-        "Go on with the next message: whoever acknowledged this one has published its results."
+        "A message that the transaction acknowledges was acknowledged before, its subscription was moved since, or it would overtake an earlier message of its ordering key. Nothing of the transaction happened."
+        "Go on with the next message: whoever acknowledged this one has published its results, or else it is delivered again."
     TransactionNotFound "TRANSACTION_NOT_FOUND" NOT_FOUND No Surface
         "There is no half message with this handle, and none was decided in the last ten minutes."
         "`quorate transaction ls` lists the half messages that wait for a decision."

@@ -316,6 +316,35 @@ def test_a_forked_child_can_use_a_store_but_not_its_parents_watch(store: Store) 
         assert plain(next(watch)) == ("colour", "red")
 
 
+def test_a_reader_continues_before_a_removed_tombstone_only_if_it_began_after_the_removal(client: Client) -> None:
+    def keys(reading: Client, positions: dict[int, int] | None = None) -> list[str]:
+        return [message.ordering_key for message in reading.reader("settings", stop_at_end=True, positions=positions)]
+
+    def has_lost_the_tombstone() -> bool:
+        client.topics.compact("settings")
+        until(lambda: not client.topics.get("settings").partition_status[0].cleanup.requested)
+        return "gone" not in keys(client)
+
+    def break_at_the_gap(_node: int, method: str, _request: bytes, response: bytes) -> bytes:
+        if method == "Read" and v1.ReadResponse.FromString(response).HasField("deleted") and refusals:
+            raise RefusalError(refusals.pop())
+        return response
+
+    client.topics.create_store("settings", compaction=Compaction(tombstone_retention=0))
+    store = client.store("settings")
+    store.put("kept", "1")
+    store.put("gone", "2")
+    store.delete("gone")
+    store.put("last", "3")
+    until(has_lost_the_tombstone)
+
+    refusals = ["NO_LEADER"]
+    with proxies([os.environ["QUORATE_SERVER"]], break_at_the_gap) as servers, Client(servers) as proxied:
+        assert (keys(proxied), refusals) == (["kept", "last"], [])
+    with fails("COMPACTED_PAST"):
+        keys(client, {0: 1})
+
+
 def test_a_watch_resumes_before_a_removed_tombstone_only_if_it_began_after_the_removal(
     client: Client, quorate_cluster: DevCluster
 ) -> None:

@@ -117,7 +117,7 @@ impl<'a> Source<'a> {
 
     fn reader(&self, start: Start) -> ReaderBuilder {
         let reader = self.client.reader(&self.origin.topic).partition(self.origin.partition, start);
-        reader.stop_at_end().patience(LEADER_TIMEOUT)
+        reader.afresh().stop_at_end().patience(LEADER_TIMEOUT)
     }
 
     async fn read(&self, offsets: Range<u64>, follower: Option<u32>) -> Result<Vec<Entry>> {

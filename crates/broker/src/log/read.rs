@@ -59,6 +59,19 @@ pub(crate) enum Consistency {
     Local,
 }
 
+/// Whether a fetch fails if compaction has removed a tombstone that its client needs. The offsets say how far the log
+/// was compacted when the client began: it has got no value that an earlier tombstone has deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TombstoneCheck {
+    /// The client keeps no state by key.
+    Off,
+    /// A reader that begins with this fetch.
+    NewReader,
+    ResumedReader(Offset),
+    /// A watch, which also fails at a position that a restore has skipped.
+    Watch(Offset),
+}
+
 /// What to fetch, and how.
 #[derive(Clone)]
 pub(crate) struct FetchOptions {
@@ -68,9 +81,7 @@ pub(crate) struct FetchOptions {
     pub(crate) stop_at_end: bool,
     /// Read beyond the stable offset. Only for the broker's own work: the records may yet be aborted.
     pub(crate) uncommitted: bool,
-    /// Set for a reader that must see every deletion of a key: the offset up to which the log was compacted when it
-    /// began. The fetch fails if compaction has since removed a tombstone that the reader hasn't seen.
-    pub(crate) seen_compacted: Option<Offset>,
+    pub(crate) tombstones: TombstoneCheck,
     /// Bytes read from the log at a time.
     pub(crate) bytes_max: u64,
     /// The node's read limits.
@@ -134,6 +145,11 @@ pub(crate) async fn local(group: RaftGroup, what: String, options: FetchOptions)
         .map_err(|error| ApiError::from_read(error, &what))?;
 
     let stop = options.stop_at_end.then_some(options.end(&now).max(start.min(now.end)));
+    let seen_compacted = match options.tombstones {
+        TombstoneCheck::Off => None,
+        TombstoneCheck::NewReader => Some(now.compacted_offset),
+        TombstoneCheck::ResumedReader(seen) | TombstoneCheck::Watch(seen) => Some(seen),
+    };
     let tail = LogTail {
         group,
         what,
@@ -141,6 +157,7 @@ pub(crate) async fn local(group: RaftGroup, what: String, options: FetchOptions)
         leadership,
         next: start,
         stop,
+        seen_compacted,
         ready: VecDeque::new(),
         left: VecDeque::new(),
         ahead: None,
@@ -194,6 +211,7 @@ pub(crate) async fn remote(
 /// Resolves the requested start to an offset, and checks it against the log's range.
 async fn resolve(group: &RaftGroup, now: &Progress, what: &str, options: &FetchOptions) -> Result<Offset, ApiError> {
     let end = options.end(now);
+    let is_watch = matches!(options.tombstones, TombstoneCheck::Watch(_));
     match options.start {
         Start::Earliest => Ok(now.log_start),
         Start::Latest => Ok(end),
@@ -204,9 +222,7 @@ async fn resolve(group: &RaftGroup, now: &Progress, what: &str, options: &FetchO
         }
         // A restore skips the offsets of the records that it has lost. A watch that resumes within that gap has seen
         // changes that no longer exist.
-        Start::Offset(offset) if options.seen_compacted.is_some() && is_in_gap(group, now, offset) => {
-            Err(ApiError::other_history(what))
-        }
+        Start::Offset(offset) if is_watch && is_in_gap(group, now, offset) => Err(ApiError::other_history(what)),
         // An offset between the log's end and the next append's offset comes from a reader that was ahead of a restored
         // log. That reader waits for the next record.
         Start::Offset(offset) if (now.log_start..=now.append_offset).contains(&offset) => Ok(offset),
@@ -233,6 +249,8 @@ struct LogTail {
     next: Offset,
     /// The offset at which the fetch ends; `None` if it waits for new records.
     stop: Option<Offset>,
+    /// The client needs the tombstones from this offset on; `None` if it needs none.
+    seen_compacted: Option<Offset>,
     /// The batches that have been read from the log, and not delivered yet.
     ready: VecDeque<StoredBatch>,
     /// Undelivered parts of a batch that was split around deleted messages.
@@ -274,7 +292,7 @@ impl LogTail {
         let (compacted, floor) = looked.unwrap_or_default();
         let compacted = if gap.start < compacted && !is_planted(Bug::ReadEndFixed) { compacted } else { Offset::ZERO };
         self.stop = self.stop.map(|stop| stop.max(compacted));
-        let has_missed = self.options.seen_compacted.is_some_and(|seen| seen.max(gap.start) < floor);
+        let has_missed = self.seen_compacted.is_some_and(|seen| seen.max(gap.start) < floor);
         if has_missed && !is_planted(Bug::FloorUnchecked) {
             return Err(ApiError::compacted_past(&self.what, gap.start, floor));
         }

@@ -20,7 +20,7 @@ use super::Session;
 use super::operations::streaming_operations;
 use crate::log::convert::packing::split;
 use crate::log::convert::{self, positions};
-use crate::log::read::{Fetch, FetchOptions, Fetched, Start};
+use crate::log::read::{Fetch, FetchOptions, Fetched, Start, TombstoneCheck};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{PEER_CALLS_AT_ONCE, READ_BYTES, READ_BYTES_MIN, READ_RESPONSE_BYTES, REQUEST_TIME_MAX};
@@ -40,7 +40,6 @@ impl Session {
     /// Resolves every partition's position before sending the first record, so that an invalid position fails the call
     /// rather than the stream.
     async fn open_read(&self, request: v1::ReadRequest, deadline: Deadline) -> Result<Reads, ApiError> {
-        let routing = self.routing;
         TopicName::parse_existing(&request.topic)?;
         let consistency = convert::consistency(request.consistency)?;
         let default_start = convert::start_or_earliest(request.start, "start")?;
@@ -66,6 +65,7 @@ impl Session {
         }
 
         let follows_all = starts.is_empty() && !request.stop_at_end;
+        let resumed = resumed_partitions(&request.next_offsets, request.compacted_offsets);
         let starts = complete_starts(starts, request.next_offsets, default_start, topic.partition_count())?;
         let bytes_max = READ_BYTES.checked_div(starts.len() as u64).unwrap_or(0).max(READ_BYTES_MIN);
 
@@ -75,17 +75,17 @@ impl Session {
             reads: self.reads().for_stream(None),
             stop_at_end: request.stop_at_end,
             uncommitted: false,
-            seen_compacted: None,
+            tombstones: TombstoneCheck::NewReader,
             bytes_max,
             map: self.cluster.map.watch(),
             draining: self.cluster.draining.clone(),
         };
-        let as_batches = request.as_batches;
         let opener = PartitionOpener {
             cluster: Arc::clone(&self.cluster),
             options,
-            routing,
-            as_batches,
+            resumed,
+            routing: self.routing,
+            as_batches: request.as_batches,
             filter,
             decoder: self.cluster.reads.decoder(),
         };
@@ -114,16 +114,35 @@ fn complete_starts(
     Ok(starts)
 }
 
+/// Returns the partitions that continue an earlier read, each with the compacted offset at which that read began.
+fn resumed_partitions(next_offsets: &BTreeMap<u32, u64>, compacted: BTreeMap<u32, u64>) -> BTreeMap<u32, Offset> {
+    let listed = next_offsets.keys().map(|index| (*index, 0)).chain(compacted);
+    let mut resumed = BTreeMap::new();
+    resumed.extend(listed.map(|(index, offset)| (index, Offset::new(offset))));
+    resumed
+}
+
 /// The start of a partition that was added after a read began. All its messages are newer than the read, so only a
 /// start time affects where it begins.
 fn of_new_partition(start: Start) -> Start {
     if let Start::Time(_) = start { start } else { Start::Earliest }
 }
 
+/// The read of one partition.
+struct OpenedPartition {
+    index: u32,
+    start: Offset,
+    /// How far the log was compacted when the reader first began.
+    compacted: Offset,
+    responses: Reads,
+}
+
 /// The options of one `Read` call, with which each of its partitions is opened.
 struct PartitionOpener {
     cluster: Arc<Cluster>,
     options: FetchOptions,
+    /// The result of [`resumed_partitions`].
+    resumed: BTreeMap<u32, Offset>,
     routing: Routing,
     as_batches: bool,
     filter: Option<Arc<Filter>>,
@@ -143,15 +162,20 @@ impl PartitionOpener {
     ) -> Result<Reads, ApiError> {
         let partitions = try_join_all(starts.keys().map(|index| self.cluster.partition(topic.id, *index))).await?;
         let partitions: Vec<(Partition, Start)> = partitions.into_iter().zip(starts.values().copied()).collect();
-        let opened: Vec<(Offset, Reads)> = stream::iter(partitions)
+        let opened: Vec<OpenedPartition> = stream::iter(partitions)
             .map(|(partition, start)| self.open(partition, start, deadline))
             .buffered(PEER_CALLS_AT_ONCE)
             .try_collect()
             .await?;
 
-        let next_offsets = starts.into_keys().zip(opened.iter().map(|(start, _)| start.get())).collect();
-        let started = report_start.then(|| Ok(response(Content::Started(Started { next_offsets }))));
-        let responses: Vec<Reads> = opened.into_iter().map(|(_, responses)| responses).collect();
+        let compacted = opened.iter().filter(|partition| partition.compacted > partition.start);
+        let started = Started {
+            next_offsets: opened.iter().map(|partition| (partition.index, partition.start.get())).collect(),
+            compacted_offsets: compacted.map(|partition| (partition.index, partition.compacted.get())).collect(),
+        };
+        let is_reported = report_start || !started.compacted_offsets.is_empty();
+        let started = is_reported.then(|| Ok(response(Content::Started(started))));
+        let responses: Vec<Reads> = opened.into_iter().map(|partition| partition.responses).collect();
         if !follows_all {
             return Ok(stream::iter(started).chain(stream::select_all(responses)).boxed());
         }
@@ -162,17 +186,21 @@ impl PartitionOpener {
         Ok(stream::iter(started).chain(responses).boxed())
     }
 
-    /// Returns the offset that `start` resolves to, and the responses from there.
-    async fn open(&self, partition: Partition, start: Start, deadline: Deadline) -> Result<(Offset, Reads), ApiError> {
-        let options = FetchOptions { start, ..self.options.clone() };
+    async fn open(&self, partition: Partition, start: Start, deadline: Deadline) -> Result<OpenedPartition, ApiError> {
+        let index = partition.id.index;
+        // A reader that resumes at offset 0 has no value yet that a tombstone could delete.
+        let seen = self.resumed.get(&index).copied().filter(|_| start != Start::Offset(Offset::ZERO));
+        let tombstones = seen.map_or(TombstoneCheck::NewReader, TombstoneCheck::ResumedReader);
+        let options = FetchOptions { start, tombstones, ..self.options.clone() };
         let fetch = self.cluster.fetch(&partition, self.routing, deadline, &options).await?;
-        let offset = fetch.start;
+        let start = fetch.start;
+        let compacted = seen.unwrap_or(fetch.compacted);
         let responses = match &self.filter {
             Some(filter) => Search::new(partition, fetch, Arc::clone(filter), self.decoder.clone()).responses(),
             None if self.as_batches => as_batches(partition.id, fetch, self.decoder.clone()),
             None => as_messages(partition, fetch, self.decoder.clone()),
         };
-        Ok((offset, responses))
+        Ok(OpenedPartition { index, start, compacted, responses })
     }
 
     /// Reads the partitions that are added to a topic during the read.
@@ -196,7 +224,7 @@ impl PartitionOpener {
                 let opener = Arc::clone(&opener);
                 async move {
                     let opened = opener.open(partition?, start, Deadline::after(REQUEST_TIME_MAX)).await;
-                    opened.map(|(_, responses)| responses)
+                    opened.map(|partition| partition.responses)
                 }
             })
     }

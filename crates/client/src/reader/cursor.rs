@@ -28,7 +28,8 @@ pub enum Start {
     Earliest,
     /// Only what is published from now on.
     Latest,
-    /// This offset; it must lie between the log start and the log end, both included.
+    /// This offset; it must lie between the log start and the log end, both included. A reader that starts here counts
+    /// as resumed, and fails with `COMPACTED_PAST` if compaction has removed a later tombstone.
     Offset(u64),
     /// The first record whose publish time is this time or later, in ms since 1970.
     Time(u64),
@@ -85,6 +86,10 @@ pub(crate) struct Cursor {
     end: Option<u64>,
     /// Whether the start offset lay beyond the surveyed end, and nothing was read since.
     is_beyond_end: bool,
+    /// Whether the application may have records from before `next`, and so needs the tombstones that delete them.
+    is_resumed: bool,
+    /// How far the log was compacted when reading began. The application doesn't need the tombstones before that.
+    compacted: u64,
 }
 
 /// A batch that doesn't continue where the last one ended.
@@ -109,7 +114,32 @@ impl Cursor {
             Start::Offset(offset) => Some(offset),
             _ => None,
         };
-        Self { start, stop_at_end, phase, next, from_log_start: false, end: None, is_beyond_end: false }
+        Self {
+            start,
+            stop_at_end,
+            phase,
+            next,
+            from_log_start: false,
+            end: None,
+            is_beyond_end: false,
+            is_resumed: next.is_some(),
+            compacted: 0,
+        }
+    }
+
+    /// Makes a new cursor count as a first read, even if it starts at an offset.
+    pub(crate) fn start_afresh(&mut self) {
+        self.is_resumed = false;
+    }
+
+    /// The partition's entry in the request's `compacted_offsets`; `None` for a first read.
+    pub(crate) fn compacted_offset(&self) -> Option<u64> {
+        (self.is_resumed && self.phase == Phase::Reading).then_some(self.compacted)
+    }
+
+    /// Records the compacted offset that the broker has reported at the start of a call.
+    pub(crate) fn began_at_compacted(&mut self, offset: u64) {
+        self.compacted = offset;
     }
 
     /// Makes a new cursor ask for the end offset, even if its start doesn't depend on it.
@@ -237,6 +267,7 @@ impl Cursor {
         self.next = Some(offset.min(self.end.unwrap_or(u64::MAX)));
         self.from_log_start = false;
         self.is_beyond_end = false;
+        self.is_resumed = true;
     }
 
     fn stop_at(&mut self, offset: u64) {

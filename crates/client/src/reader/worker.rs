@@ -175,6 +175,7 @@ impl Worker {
             Some(pb::PartitionPosition { partition: *partition, start })
         };
         let positions = partitions.iter().filter_map(position).collect();
+        let compacted = |partition: &u32| Some((*partition, self.cursors.get(partition)?.compacted_offset()?));
         let is_local = is_in_zone || self.settings.follower.is_some();
         let request = pb::ReadRequest {
             topic: self.settings.topic.name.to_string(),
@@ -185,6 +186,7 @@ impl Worker {
             as_batches: self.settings.filter.is_empty(),
             consistency: if is_local { pb::Consistency::Local } else { pb::Consistency::Leader }.into(),
             filter: self.settings.filter.clone(),
+            compacted_offsets: partitions.iter().filter_map(compacted).collect(),
             ..Default::default()
         };
         let events = self.event_sender.clone();
@@ -209,8 +211,14 @@ impl Worker {
             StreamEvent::Content(id, _) | StreamEvent::Ended(id, _) if !self.assignment.is_open(id) => Ok(()),
 
             StreamEvent::Content(id, content) if self.is_locating(id) => self.take_starts(id, &content),
-            // Start offsets are requested only in the phase `Locating`, which the previous arm handles.
-            StreamEvent::Content(_, Content::Started(_)) => Ok(()),
+            StreamEvent::Content(id, Content::Started(started)) => {
+                for (partition, offset) in started.compacted_offsets {
+                    if let Some((cursor, _)) = served(&mut self.cursors, &mut self.assignment, id, partition) {
+                        cursor.began_at_compacted(offset);
+                    }
+                }
+                Ok(())
+            }
 
             StreamEvent::Content(id, Content::Batch(batch)) => self.take_batch(id, batch).await,
             StreamEvent::Content(id, Content::Deleted(deleted)) => self.take_deleted(id, &deleted),

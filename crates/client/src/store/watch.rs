@@ -1,6 +1,5 @@
 //! [`Watch`]: follows a store, across failovers.
 
-use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -47,20 +46,19 @@ pub enum Change {
 pub struct WatchOptions {
     /// Skips the stored changes, as [`Store::watch_new`] does.
     pub only_new: bool,
-    /// How long the watch tries to reconnect before it fails. Default: the client's deadline.
+    /// How long the watch tries to reconnect before it fails. By default, it waits out any outage.
     pub patience: Option<Duration>,
 }
 
-/// The changes of a store; from [`Store::watch`]. It reconnects by itself, and ends only after an error: one that
-/// isn't retryable, or any that lasts for the client's deadline. Dropping it ends the call.
+/// The changes of a store; from [`Store::watch`]. It reconnects by itself, and ends only after an error that
+/// waiting can't fix. Dropping it ends the call.
 #[must_use = "streams do nothing unless polled"]
 pub struct Watch(BoxStream<'static, Result<Change, ClientError>>);
 
 struct WatchState {
     client: Client,
-    /// The request without positions.
+    /// The next call's request, with the token of the last response that was delivered.
     request: pb::WatchValuesRequest,
-    positions: BTreeMap<u32, pb::WatchPosition>,
     call: Option<WatchCall>,
     is_caught_up: bool,
     patience: Duration,
@@ -104,15 +102,14 @@ impl WatchState {
             store: store.name.to_string(),
             prefix: prefix.to_owned(),
             only_new: options.only_new,
-            positions: Vec::new(),
+            ..Default::default()
         };
         Self {
             client: store.client.clone(),
             request,
-            positions: BTreeMap::new(),
             call: None,
             is_caught_up: false,
-            patience: options.patience.unwrap_or(retry.total).min(FOREVER),
+            patience: options.patience.unwrap_or(FOREVER).min(FOREVER),
             backoff: Backoff::new(retry),
         }
     }
@@ -128,8 +125,8 @@ impl WatchState {
             };
             self.call = None;
             let is_behind = error.is(Reason::CompactedPast) || error.is(Reason::OffsetOutOfRange);
-            if is_behind && !self.positions.is_empty() {
-                self.positions.clear();
+            if is_behind && !self.request.resume_token.is_empty() {
+                self.request.resume_token.clear();
                 self.request.only_new = false;
                 self.is_caught_up = false;
                 return Ok(vec![Change::Reset]);
@@ -151,7 +148,7 @@ impl WatchState {
         loop {
             let call = match &mut self.call {
                 Some(call) => call,
-                None => self.call.insert(open_call(&self.client, &self.request, &self.positions).await?),
+                None => self.call.insert(open_call(&self.client, &self.request).await?),
             };
             match call.responses.recv().await {
                 Some(Ok(Some(response))) => return Ok(response),
@@ -164,11 +161,11 @@ impl WatchState {
     }
 
     fn changes_of(&mut self, response: pb::WatchValuesResponse) -> Result<Vec<Change>, ClientError> {
-        let pb::WatchValuesResponse { changes, positions, caught_up } = response;
+        let pb::WatchValuesResponse { changes, caught_up, resume_token, .. } = response;
         if caught_up || !changes.is_empty() {
             self.backoff.reset();
         }
-        self.positions.extend(positions.into_iter().map(|position| (position.partition, position)));
+        self.request.resume_token = resume_token;
         let change =
             |it: pb::KeyValue| if it.deleted { Ok(Change::Deleted(it.key)) } else { it.try_into().map(Change::Put) };
         let mut changes = changes.into_iter().map(change).collect::<Result<Vec<_>, _>>()?;
@@ -178,15 +175,10 @@ impl WatchState {
     }
 }
 
-async fn open_call(
-    client: &Client,
-    request: &pb::WatchValuesRequest,
-    positions: &BTreeMap<u32, pb::WatchPosition>,
-) -> Result<WatchCall, ClientError> {
+async fn open_call(client: &Client, request: &pb::WatchValuesRequest) -> Result<WatchCall, ClientError> {
     let router = client.router();
     let route = router.any_by(Deadline::after(OUTAGE_AFTER)).await?;
-    let positions = positions.values().copied().collect();
-    let request = route.request(pb::WatchValuesRequest { positions, ..request.clone() });
+    let request = route.request(request.clone());
     let mut service =
         KeyValueServiceClient::new(route.connection.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
     let stream = match timeout(router.retry().attempt, service.watch_values(request)).await {
@@ -202,7 +194,7 @@ async fn open_call(
 }
 
 /// Passes a call's responses on, until the call ends or has waited [`UNREAD_MAX`] for the application. A response that
-/// is dropped then comes again in the next call, because the positions haven't passed it.
+/// is dropped then comes again in the next call, because the resume token hasn't passed it.
 async fn relay(mut stream: Streaming<pb::WatchValuesResponse>, sender: mpsc::Sender<Received>) {
     let mut allowance = UNREAD_MAX;
     loop {

@@ -1,6 +1,8 @@
 //! `WatchValues`: reads each partition of a store to its end, tells the client that it has caught up, and then streams
 //! the new changes of all partitions.
 
+mod token;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,9 +12,10 @@ use quorate_proto::v1::{self, WatchPosition};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
+use self::token::ResumeToken;
 use super::entry;
 use crate::log::convert::packing::split;
-use crate::log::read::{Fetch, FetchOptions, Fetched, Start};
+use crate::log::read::{Fetch, FetchOptions, Fetched, Start, TombstoneCheck};
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::limits::{PEER_CALLS_AT_ONCE, READ_RESPONSE_BYTES, REQUEST_TIME_MAX};
@@ -52,7 +55,7 @@ impl Session {
         deadline: Deadline,
     ) -> Result<Responses, ApiError> {
         let topic = self.store(&request.store).await?;
-        let positions = checked(request.positions, &topic)?;
+        let positions = start_positions(&self.cluster, &topic, &request)?;
         let prefix = Arc::<str>::from(request.prefix);
         let decoder = self.cluster.reads.decoder();
         let reads = self.reads().for_stream(None);
@@ -84,18 +87,47 @@ impl Session {
 
         let partitions = Partition::all(&topic)?.into_iter().zip(positions);
         let watches: Vec<Watch> = stream::iter(partitions).map(open).buffered(PEER_CALLS_AT_ONCE).try_collect().await?;
-        let first =
-            v1::WatchValuesResponse { positions: watches.iter().map(|it| it.position).collect(), ..Default::default() };
-
-        // The client is told that it has caught up only when the last partition has.
-        let mut behind = watches.len();
-        let responses = stream::select_all(watches.into_iter().map(Watch::responses)).map_ok(move |mut response| {
-            behind -= usize::from(response.caught_up);
-            response.caught_up &= behind == 0;
-            response
-        });
-        Ok(stream::iter([Ok(first)]).chain(responses).boxed())
+        Ok(merged(watches))
     }
+}
+
+/// Merges the responses of all partitions, and gives each the token that resumes after it.
+fn merged(watches: Vec<Watch>) -> Responses {
+    let positions = Vec::from_iter(watches.iter().map(|watch| watch.position));
+    let mut token = ResumeToken::new(&positions);
+    let first = v1::WatchValuesResponse { positions, resume_token: token.text(), ..Default::default() };
+
+    // The client is told that it has caught up only when the last partition has.
+    let mut behind = watches.len();
+    let responses = stream::select_all(watches.into_iter().map(Watch::responses)).map_ok(move |mut response| {
+        behind -= usize::from(response.caught_up);
+        response.caught_up &= behind == 0;
+        token.advance(&response.positions);
+        response.resume_token = token.text();
+        response
+    });
+    stream::iter([Ok(first)]).chain(responses).boxed()
+}
+
+/// The position at which each partition resumes, or `None` in a new watch.
+fn start_positions(
+    cluster: &Cluster,
+    topic: &TopicState,
+    request: &v1::WatchValuesRequest,
+) -> Result<Vec<Option<WatchPosition>>, ApiError> {
+    if request.resume_token.is_empty() {
+        return checked(request.positions.clone(), topic);
+    }
+    if !request.positions.is_empty() {
+        let expected = "none together with `resume_token`";
+        return Err(ApiError::invalid_length(Reason::InvalidArgument, "positions", request.positions.len(), expected));
+    }
+    let token = ResumeToken::parse(&request.resume_token)?;
+    let positions = checked(token.positions(), topic)?;
+    if !token.has_history(Partition::all(topic)?.iter().map(|partition| history(cluster, partition))) {
+        return Err(ApiError::other_history(&format!("store {}", topic.name)));
+    }
+    Ok(positions)
 }
 
 /// Validates the positions from which a client resumes, and orders them by partition. For a new watch, which sends no
@@ -105,7 +137,7 @@ fn checked(mut positions: Vec<WatchPosition>, topic: &TopicState) -> Result<Vec<
     if positions.is_empty() {
         return Ok(vec![None; count as usize]);
     }
-    if positions.iter().any(|it| it.topic_id != topic.id.get()) {
+    if positions.iter().any(|position| position.topic_id != topic.id.get()) {
         let text = format!("store {} was deleted and created again since the watch began", topic.name);
         return Err(ApiError::new(Reason::TopicNotFound, text).with("topic", &topic.name));
     }
@@ -141,8 +173,9 @@ fn history(cluster: &Cluster, partition: &Partition) -> u64 {
 }
 
 fn resumed(cluster: &Cluster, partition: &Partition, position: WatchPosition) -> Result<WatchPosition, ApiError> {
-    let is_same = position.history == 0 || position.history == history(cluster, partition);
-    if is_same { Ok(position) } else { Err(ApiError::other_history(&partition.label())) }
+    let history = history(cluster, partition);
+    let is_same = position.history == 0 || position.history == history;
+    if is_same { Ok(WatchPosition { history, ..position }) } else { Err(ApiError::other_history(&partition.label())) }
 }
 
 async fn open(
@@ -154,8 +187,8 @@ async fn open(
     deadline: Deadline,
 ) -> Result<Fetch, ApiError> {
     let start = Start::Offset(Offset::new(position.next_offset));
-    let seen_compacted = Some(Offset::new(position.compacted_offset));
-    let options = FetchOptions { stop_at_end, seen_compacted, reads: reads.clone(), ..cluster.fetch_to_end(start) };
+    let tombstones = TombstoneCheck::Watch(Offset::new(position.compacted_offset));
+    let options = FetchOptions { stop_at_end, tombstones, reads: reads.clone(), ..cluster.fetch_to_end(start) };
     cluster.fetch(partition, Routing::Forward, deadline, &options).await
 }
 
@@ -215,10 +248,10 @@ impl Watch {
             sent += changes.len();
             let next_offset = offsets.get(sent).map_or(self.position.next_offset, |offset| offset.get());
             let positions = vec![WatchPosition { next_offset, ..self.position }];
-            responses.push(v1::WatchValuesResponse { changes, positions, caught_up });
+            responses.push(v1::WatchValuesResponse { changes, positions, caught_up, ..Default::default() });
         }
         if responses.is_empty() {
-            responses.push(v1::WatchValuesResponse { changes: Vec::new(), positions: vec![self.position], caught_up });
+            responses.push(v1::WatchValuesResponse { positions: vec![self.position], caught_up, ..Default::default() });
         }
         Ok((responses, memory))
     }

@@ -76,7 +76,7 @@ impl Cluster {
             consistency: Consistency::Leader,
             stop_at_end: true,
             uncommitted: false,
-            seen_compacted: None,
+            tombstones: super::TombstoneCheck::Off,
             bytes_max: READ_BYTES_MIN,
             reads: self.reads.clone(),
             map: self.map.watch(),

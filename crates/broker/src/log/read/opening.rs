@@ -1,8 +1,10 @@
 //! Opens a fetch at the replica that should serve it.
 
+use futures::future::BoxFuture;
+use futures::stream::{self, StreamExt};
 use quorate_model::{Executed, NodeId};
 
-use super::{Consistency, Fetch, FetchOptions};
+use super::{Consistency, Fetch, FetchOptions, TombstoneCheck};
 use crate::log::read;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -11,19 +13,42 @@ use crate::routing::cluster::{Cluster, Leader};
 use crate::routing::router::Routing;
 
 fn fetch_request(partition: &Partition, options: &FetchOptions) -> quorate_proto::internal::FetchRequest {
-    quorate_proto::internal::FetchRequest {
+    let mut request = quorate_proto::internal::FetchRequest {
         group_id: partition.group.get(),
         topic_id: partition.id.topic.get(),
         partition: partition.id.index,
         start: Some(options.start.to_wire()),
         stop_at_end: options.stop_at_end,
         uncommitted: options.uncommitted,
-        seen_compacted_offset: options.seen_compacted.map(quorate_model::Offset::get),
         local: options.consistency == Consistency::Local,
         caller: options.reads.caller().to_owned(),
         is_stream: options.reads.is_stream(),
         part_bytes: options.reads.forwarded_part_bytes(),
+        ..Default::default()
+    };
+    match options.tombstones {
+        TombstoneCheck::Off => {}
+        TombstoneCheck::NewReader => request.is_reader = true,
+        TombstoneCheck::ResumedReader(seen) => {
+            request.is_reader = true;
+            request.reader_compacted_offset = Some(seen.get());
+        }
+        TombstoneCheck::Watch(seen) => request.seen_compacted_offset = Some(seen.get()),
     }
+    request
+}
+
+/// Ends a fetch with the error of `failure`, if that resolves while the fetch waits for its next item.
+fn failing_with(fetch: Fetch, failure: BoxFuture<'static, ApiError>) -> Fetch {
+    let content = stream::unfold(Some((fetch.content, failure)), |open| async move {
+        let (mut content, mut failure) = open?;
+        tokio::select! {
+            biased;
+            item = content.next() => Some((item?, Some((content, failure)))),
+            error = &mut failure => Some((Err(error), None)),
+        }
+    });
+    Fetch { content: content.fuse().boxed(), ..fetch }
 }
 
 impl Cluster {
@@ -45,7 +70,9 @@ impl Cluster {
                 Leader::Remote(leader, _) => {
                     let client = self.peers.client(leader.node, options.reads.traffic());
                     let client = client.ok_or_else(|| ApiError::no_leader(&partition.label()))?;
-                    read::remote(leader.node, client, fetch_request(partition, options), &options.reads).await
+                    let request = fetch_request(partition, options);
+                    let fetch = read::remote(leader.node, client, request, &options.reads).await?;
+                    Ok(failing_with(fetch, self.router.abandoned(partition.group, leader)))
                 }
             }
         })

@@ -38,7 +38,7 @@ impl PeerService {
             reads: if request.is_stream { reads.for_stream(part_bytes) } else { reads },
             stop_at_end: request.stop_at_end,
             uncommitted: request.uncommitted,
-            seen_compacted: request.seen_compacted_offset.map(Offset::new),
+            tombstones: tombstone_check(&request),
             bytes_max: READ_BYTES_MIN,
             map: self.cluster.map.watch(),
             draining: self.cluster.draining.clone(),
@@ -58,6 +58,15 @@ impl PeerService {
         });
         let response = |content| wire::FetchResponse { content: Some(content), compacted_offset: 0 };
         Ok(first.chain(responses.map(move |content| content.map(response))).boxed())
+    }
+}
+
+fn tombstone_check(request: &wire::FetchRequest) -> read::TombstoneCheck {
+    match (request.seen_compacted_offset, request.reader_compacted_offset) {
+        (Some(seen), _) => read::TombstoneCheck::Watch(Offset::new(seen)),
+        (None, Some(seen)) => read::TombstoneCheck::ResumedReader(Offset::new(seen)),
+        (None, None) if request.is_reader => read::TombstoneCheck::NewReader,
+        (None, None) => read::TombstoneCheck::Off,
     }
 }
 

@@ -9,6 +9,7 @@ use futures::{Stream, StreamExt as _};
 use quorate_client::Reason;
 use quorate_model::{MessageId, Offset, Record, RecordBatch, TopicId};
 use quorate_proto::v1 as pb;
+use quorate_proto::v1::bus_service_server::BusServiceServer;
 use quorate_proto::v1::cluster_service_server::{ClusterService, ClusterServiceServer};
 use quorate_proto::v1::publisher_service_server::{PublisherService, PublisherServiceServer};
 use quorate_proto::v1::reader_service_server::{ReaderService, ReaderServiceServer};
@@ -45,6 +46,7 @@ pub(super) fn serve(id: u64, cluster: FakeCluster, incoming: mpsc::UnboundedRece
     let incoming = UnboundedReceiverStream::new(incoming).map(Ok::<_, std::io::Error>);
     let server = tonic::transport::Server::builder()
         .layer(InterceptorLayer::new(admit))
+        .add_service(BusServiceServer::new(node.clone()))
         .add_service(ClusterServiceServer::new(node.clone()))
         .add_service(PublisherServiceServer::new(node.clone()))
         .add_service(ReaderServiceServer::new(node.clone()))
@@ -189,7 +191,8 @@ impl Node {
             next.insert(asked.partition, first_offset(asked.start, log_end));
             end.insert(asked.partition, log_end);
         }
-        if request.report_start && !send(Content::Started(Started { next_offsets: next.clone() })).await {
+        let started = Started { next_offsets: next.clone(), ..Default::default() };
+        if request.report_start && !send(Content::Started(started)).await {
             return;
         }
 
