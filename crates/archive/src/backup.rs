@@ -78,7 +78,7 @@ pub struct Created {
     pub run: Summary,
     /// Size of the message files and blobs that this run added.
     pub copied_bytes: u64,
-    /// Messages that retention removed before a run could copy them.
+    /// Messages that retention removed before a run could copy them, apart from those of queues and compacted topics.
     pub missed_messages: u64,
     /// Topics that were skipped because they are still being imported and have no complete copy yet.
     pub skipped: Vec<TopicName>,
@@ -179,7 +179,7 @@ pub async fn create(client: &Client, store: &Store, options: Options) -> Result<
     Ok(Created {
         run: summary,
         copied_bytes: added.map(|it| it.bytes).chain(writer.blobs.iter().map(CopiedBlobs::bytes)).sum(),
-        missed_messages: missed_messages(&run, last.as_ref()),
+        missed_messages: missed_messages(&run, last.as_ref(), &map),
         hidden_secrets: secret_warnings(&hidden_secrets).collect(),
         skipped: partial.into_iter().map(|it| it.name).collect(),
         incomplete: run.incomplete(&map),
@@ -273,13 +273,18 @@ fn record_request(run: &Summary, missing_blobs: &[MissingBlob], alert_after: Opt
     }
 }
 
-/// Counts the messages that retention removed between the end of the `last` run and the start of this one.
-fn missed_messages(run: &Run, last: Option<&Run>) -> u64 {
-    let missed = run.partitions.iter().filter_map(|(group, now)| {
-        let earlier = last?.partitions.get(group)?;
-        now.start.checked_sub(earlier.used_end().max(now.removed_before))
-    });
-    missed.sum()
+/// Counts the messages that retention removed between the end of the `last` run and the start of this one. A queue and
+/// a compacted topic keep no history, so a run that has their present messages lacks nothing.
+fn missed_messages(run: &Run, last: Option<&Run>, map: &ClusterMap) -> u64 {
+    let mut missed = 0;
+    for (group, now) in &run.partitions {
+        let cleanup = map.cleanup(now.id.topic);
+        let Some(earlier) = last.and_then(|last| last.partitions.get(group)) else { continue };
+        if !cleanup.is_queue && !cleanup.compacts {
+            missed += now.start.saturating_sub(earlier.used_end().max(now.removed_before));
+        }
+    }
+    missed
 }
 
 /// Lists the kinds of state that a restore of the run leaves out, given the flags `--with-access` and `--with-ca`.

@@ -90,6 +90,9 @@ pub struct Restored {
     pub not_restored: Vec<String>,
     /// The warnings that were reported before the first change.
     pub warnings: Vec<String>,
+    /// The warnings that concern messages or blobs which the restored topics lack.
+    #[serde(skip)]
+    pub gaps: Vec<String>,
     /// Remarks on the backup. Unlike warnings, they never make [`Options::strict`] refuse a restore.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
@@ -180,8 +183,8 @@ impl Restorer<'_> {
     /// Begins the report with the warnings and notes. Fails if the options forbid the restore, or ask for something
     /// that the run lacks.
     async fn check(&self, originals: &[Original], target: &ClusterMap, blobs: &FoundBlobs<'_>) -> Result<Restored> {
-        let mut warnings = self.risks(originals, target);
-        warnings.extend(blobs.warning.clone());
+        let gaps = Vec::from_iter(self.overtaken_topics(originals).into_iter().chain(blobs.warning.clone()));
+        let mut warnings = Vec::from_iter(risks::lowered_replicas(originals, target).into_iter().chain(gaps.clone()));
         let incomplete_partitions = self.incomplete_partitions(originals);
         if self.options.strict {
             let gaps = incomplete_partitions
@@ -200,7 +203,7 @@ impl Restorer<'_> {
         if self.options.with_access && !self.first_run().access.as_ref().is_some_and(|it| it.is_included) {
             return Err(Error::Refused("--with-access: that run of the backup was created without it".to_owned()));
         }
-        Ok(Restored { warnings, notes, not_restored, incomplete_partitions, ..Restored::default() })
+        Ok(Restored { warnings, gaps, notes, not_restored, incomplete_partitions, ..Restored::default() })
     }
 
     /// Restores keys, grants, quotas, the certificate authority if there is one, and the access mode.

@@ -33,7 +33,7 @@ fn no_file_holds_a_deleted_message_of_a_transaction_or_a_discarded_half_message(
     });
     let message = cluster.line("read customers --from earliest --count 1 -o json").ok().object();
     assert_eq!(HashSet::<_>::from_iter(found(&cluster.data_dir(1), &marks).into_iter().map(|(it, _)| it)), marks);
-    run(&format!("quorate message delete {}; quorate cluster erase --wait --strict", message["message_id"]));
+    run(&format!("quorate message delete {}; quorate cluster erase --wait", message["message_id"]));
     assert_eq!(found(&cluster.data_dir(1), &marks), [].into(), "a staged message stays");
     assert_eq!(run("quorate read orders --exit -o raw"), "order\n");
 
@@ -60,21 +60,21 @@ fn no_file_holds_the_retry_of_a_message_that_retention_has_removed() {
     kafka.produce("limited", "last", None).unwrap();
     assert_eq!(kafka.produce_idempotent("limited", message, 7), Some(0), "the retry is no duplicate");
 
-    cluster.line("cluster erase --wait --strict").ok();
+    cluster.line("cluster erase --wait").ok();
     assert_eq!(found(&cluster.data_dir(1), &marks), [].into(), "the retry stays");
     assert!(cluster.line("read limited --exit -o raw").ok().text().trim_end().ends_with("last"));
 }
 
 #[test]
-fn an_erasure_that_cannot_remove_a_replaced_value_reports_it_and_fails_with_strict() {
+fn an_erasure_that_cannot_remove_a_replaced_value_reports_it_and_fails() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
     run("quorate kv create s; quorate subscription create idle --topic s; quorate kv put s k 1; quorate kv put s k 2");
-    let erased = cluster.line("cluster erase --wait --strict").fails(3, &["replaced values stay", "s/0"]);
+    let erased = cluster.line("cluster erase --wait").fails(3, &["replaced values stay", "s/0"]);
     assert!(erased.text().contains("had to leave"), "{}", erased.text());
     assert_eq!(cluster.metric("quorate_erasure_uncompacted_replicas"), 1);
     assert!(run("quorate backup create b; quorate backup verify b").contains("may have left values in 1 partition"));
-    run("quorate subscription delete idle; quorate cluster erase --wait --strict");
+    run("quorate subscription delete idle; quorate cluster erase --wait");
     assert_eq!(cluster.metric("quorate_erasure_uncompacted_replicas"), 0);
 }
 

@@ -124,7 +124,7 @@ fn no_file_and_no_later_backup_holds_a_text_of_a_deleted_resource() {
 
     for (name, cluster) in [("original", &cluster), ("restored", &restored)] {
         markers.run(cluster, DELETE);
-        cluster.line("cluster erase --wait --strict").ok();
+        cluster.line("cluster erase --wait").ok();
         assert_eq!(markers.found_at_nodes(cluster), BTreeSet::new(), "in the files of the {name} cluster");
 
         let later = cluster.user().home().join("later");

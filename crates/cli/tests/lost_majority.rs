@@ -90,7 +90,7 @@ fn without_a_majority_health_checks_fail_and_commands_time_out() {
     in_time(&["node", "drain", "1"], &["NO_LEADER", "metadata group"]);
     // The access report must say that it is incomplete, because operators rely on it to decide whether to close the
     // cluster.
-    let report = |format: &str| cluster.run(&["--server", &server, "access", "report", "-o", format]).ok();
+    let report = |format: &str| cluster.run(&["--server", &server, "access", "report", "-o", format]).fails(3, &[]);
     assert!(report("text").text().ends_with("The report is incomplete: no answer from node 2, 3\n"));
     assert_eq!(report("json").object(), json!({ "unavailable_node_ids": [2, 3] }));
     let read = cluster.run(&["--server", &server, "read", "tea", "--exit", "--from-follower", "-o", "raw"]).ok();

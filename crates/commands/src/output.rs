@@ -55,6 +55,14 @@ impl Output {
         }
     }
 
+    /// Ends a list that lacks items, although the user has set no limit. In JSON, a last line says so. Always fails.
+    pub(crate) fn truncated(self, failure: Failure) -> Result<(), Failure> {
+        if self.is_json() {
+            self.object(&serde_json::json!({ "truncated": true }))?;
+        }
+        Err(failure)
+    }
+
     pub(crate) fn is_json(self) -> bool {
         self.format == Format::Json
     }
@@ -63,6 +71,36 @@ impl Output {
     pub(crate) fn object(self, object: &impl Serialize) -> Result<(), Failure> {
         let line = serde_json::to_string(object).map_err(|error| Failure::new(error.to_string()))?;
         print_line(&escape_json(&line))
+    }
+}
+
+/// How many items a list may have. A list that stops at the user's `--count` is complete, and one that stops at the
+/// default isn't.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ListLimit {
+    pub(crate) count: Option<usize>,
+    pub(crate) default: usize,
+}
+
+impl ListLimit {
+    /// How many items to fetch. Without `--count`, one more than the default shows whether the list is truncated.
+    pub(crate) fn fetched(self) -> usize {
+        self.count.unwrap_or(self.default + 1)
+    }
+
+    /// Prints the items within the limit, and fails if the default has left some out.
+    pub(crate) fn print<T>(
+        self,
+        items: &[T],
+        output: Output,
+        print: impl FnMut(&T) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let shown = self.count.unwrap_or(self.default);
+        items.iter().take(shown).try_for_each(print)?;
+        if self.count.is_some() || items.len() <= shown {
+            return Ok(());
+        }
+        output.truncated(Failure::partial(format!("there are more than these {shown}")).advise("pass a larger --count"))
     }
 }
 

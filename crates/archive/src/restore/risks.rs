@@ -35,38 +35,18 @@ impl Restorer<'_> {
         )))
     }
 
-    /// Warns of lower replication factors, and of messages that may be missing.
-    pub(super) fn risks(&self, originals: &[Original], target: &ClusterMap) -> Vec<String> {
-        let mut risks = Vec::new();
-        let lowered: Vec<_> = originals
-            .iter()
-            .filter_map(|it| {
-                let wanted = it.topic.replication_factor;
-                let copy = it.importing_in(target);
-                let factor = copy.map_or_else(|| replication_factor(wanted, target), |copy| copy.replication_factor);
-                (factor < wanted).then(|| format!("{} ({factor} of {wanted})", it.name))
-            })
-            .collect();
-        if !lowered.is_empty() {
-            risks.push(format!(
-                "this cluster has too few nodes for the replicas of {}; add nodes, then raise the factor with \
-                 `quorate topic update`",
-                listed(&lowered, "topics")
-            ));
-        }
-
-        let is_overtaken = |group| self.parts(group)[0].is_some_and(|it| it.overtaken);
-        let overtaken = originals.iter().filter(|it| !it.is_renamed() && groups(&it.topic).any(is_overtaken));
-        let overtaken = Vec::from_iter(overtaken.map(|it| it.name.to_string()));
-        if !overtaken.is_empty() {
-            risks.push(format!(
+    /// Warns of messages that the source removed while they were backed up.
+    pub(super) fn overtaken_topics(&self, originals: &[Original]) -> Option<String> {
+        let is_overtaken = |group| self.parts(group)[0].is_some_and(|part| part.overtaken);
+        let is_concerned = |original: &&Original| !original.is_renamed() && groups(&original.topic).any(is_overtaken);
+        let overtaken = Vec::from_iter(originals.iter().filter(is_concerned).map(|original| original.name.to_string()));
+        (!overtaken.is_empty()).then(|| {
+            format!(
                 "retention or compaction removed messages of {} during the backup; those that were moved to another \
                  topic meanwhile may be missing",
                 listed(&overtaken, "topics")
-            ));
-        }
-
-        risks
+            )
+        })
     }
 
     /// Warns of push subscriptions whose secrets the backup lacks.
@@ -120,6 +100,26 @@ impl Restorer<'_> {
         }
         left_out
     }
+}
+
+/// Warns of topics that get fewer replicas than they had.
+pub(super) fn lowered_replicas(originals: &[Original], target: &ClusterMap) -> Option<String> {
+    let mut lowered = Vec::new();
+    for original in originals {
+        let wanted = original.topic.replication_factor;
+        let copy = original.importing_in(target);
+        let factor = copy.map_or_else(|| replication_factor(wanted, target), |copy| copy.replication_factor);
+        if factor < wanted {
+            lowered.push(format!("{} ({factor} of {wanted})", original.name));
+        }
+    }
+    (!lowered.is_empty()).then(|| {
+        format!(
+            "this cluster has too few nodes for the replicas of {}; add nodes, then raise the factor with \
+             `quorate topic update`",
+            listed(&lowered, "topics")
+        )
+    })
 }
 
 /// Describes the original's schema, which a renamed copy doesn't get. With the schema attached, the copy would refuse

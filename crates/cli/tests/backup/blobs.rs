@@ -124,6 +124,7 @@ fn a_restore_takes_blobs_that_its_backup_lacks_from_the_blob_store_or_reports_th
     for backup in ["b", "s"] {
         typed(&other, home, &format!("quorate restore {backup} --strict")).fails(1, &["has no blobs.store"]);
     }
+    typed(&other, home, "quorate restore b").fails(3, &["incomplete: the payloads of"]);
 }
 
 #[test]
@@ -148,16 +149,15 @@ fn a_backup_copies_a_blob_that_reappears_and_reports_a_missing_blob_only_if_its_
 }
 
 #[test]
-fn a_strict_erasure_fails_until_the_blob_of_a_deleted_message_is_removed() {
+fn an_erasure_fails_until_the_blob_of_a_deleted_message_is_removed() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| typed(&cluster, cluster.user().home(), commands);
-    run("echo scan > f; quorate topic create scans; quorate pub scans --blob f; quorate cluster erase --wait --strict")
-        .ok();
+    run("echo scan > f; quorate topic create scans; quorate pub scans --blob f; quorate cluster erase --wait").ok();
     let message = cluster.line("read scans --exit -o json").ok().object();
     run(&format!("quorate message delete {}", message["message_id"])).ok();
-    run("quorate cluster erase --wait --strict").fails(3, &["keeps 1 blob"]);
+    run("quorate cluster erase --wait").fails(3, &["keeps 1 blob"]);
     assert_eq!(cluster.metric("quorate_erasure_unused_blobs"), 1);
     cluster.reconfigure(1, &[("blobs", "grace_ms", Some("2s"))]);
     eventually("the blob is removed", || (cluster.metric("quorate_blobs_deleted_total") == 1).then_some(()));
-    run("quorate cluster erase --wait --strict").ok();
+    run("quorate cluster erase --wait").ok();
 }

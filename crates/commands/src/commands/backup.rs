@@ -27,7 +27,8 @@ const BLOBS_NAMED_MAX: usize = 10;
 pub(crate) enum BackupCommand {
     /// Back up all topics, subscriptions and blobs while the cluster runs; copies only what is new since the last run
     ///
-    /// A partition that can't be read keeps its state of the last run, and the exit code is 3.
+    /// The exit code is 3 if the run lacks messages, as when retention has removed them since the last run. A partition
+    /// that can't be read keeps its state of the last run.
     Create {
         #[command(flatten)]
         at: Location,
@@ -177,23 +178,29 @@ fn warn_of_gaps(created: &Created) {
         notice!("warning: the cluster's metrics don't show this backup: {why}");
     }
     created.damaged_runs.iter().for_each(|file| notice!("warning: {file} is damaged; delete it"));
-    created.skipped.iter().for_each(|topic| notice!("warning: topic {topic} is left out: it is still being imported"));
     created.hidden_secrets.iter().for_each(|warning| notice!("warning: {warning}"));
-    if created.missed_messages > 0 {
-        notice!(
-            "warning: retention removed {} between two runs; back up more often",
-            counted(created.missed_messages, "message")
-        );
-    }
-    for partition in &created.overtaken_partitions {
-        notice!(
-            "warning: {partition}: retention or compaction kept removing unsettled messages during the \
-             run; those that were moved to another topic meanwhile may be missing"
-        );
-    }
 }
 
-/// Prints the result of a run and what it has left out. Fails if a partition or a blob is missing.
+/// Describes the messages that a run lacks, although it could read their partitions.
+fn missed_by(created: &Created) -> Vec<String> {
+    let mut lines = Vec::new();
+    for topic in &created.skipped {
+        lines.push(format!("topic {topic} is left out: it is still being imported"));
+    }
+    if created.missed_messages > 0 {
+        let messages = counted(created.missed_messages, "message");
+        lines.push(format!("retention removed {messages} between two runs; back up more often"));
+    }
+    for partition in &created.overtaken_partitions {
+        lines.push(format!(
+            "{partition}: retention or compaction kept removing unsettled messages during the run; those that were \
+             moved to another topic meanwhile may be missing"
+        ));
+    }
+    lines
+}
+
+/// Prints the result of a run and what it has left out. Fails if messages or blobs are missing.
 fn report_created(created: &Created, output: Output) -> Result<(), Failure> {
     let messages = counted(created.run.messages, "message");
     let topics = counted(created.run.topics, "topic");
@@ -211,12 +218,11 @@ fn report_created(created: &Created, output: Output) -> Result<(), Failure> {
     report_left_out(&created.left_out);
 
     let uncopied = report_lost_blobs(&created.missing_blobs);
-    let lines: Vec<_> = created.incomplete.iter().map(describe).chain(uncopied).collect();
+    let lines: Vec<_> = created.incomplete.iter().map(describe).chain(uncopied).chain(missed_by(created)).collect();
     if lines.is_empty() {
         return Ok(());
     }
-    Err(Failure::partial(lines.join("\n"))
-        .advise("the other partitions are backed up; see `quorate diagnose`, then back up again"))
+    Err(Failure::partial(lines.join("\n")).advise("the rest is backed up; see `quorate diagnose`, then back up again"))
 }
 
 async fn list(at: &Location, output: Output) -> Result<(), Failure> {

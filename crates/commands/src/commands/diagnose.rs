@@ -115,6 +115,30 @@ impl Symptom {
     }
 }
 
+/// Whether the nodes have omitted findings of a kind that is shown, and this command's own rules haven't found them.
+fn lacks_omitted(shown: &[Finding], of_nodes: &quorate_client::Diagnosis) -> bool {
+    for (kind, omitted) in &of_nodes.omitted {
+        let listed = of_nodes.findings.iter().filter(|finding| finding.kind == *kind).count();
+        let count = shown.iter().filter(|finding| finding.kind.as_ref() == Some(kind)).count();
+        if count > 0 && count < listed + *omitted as usize {
+            return true;
+        }
+    }
+    false
+}
+
+/// Ends a diagnosis with `count` findings.
+fn conclude(count: u64, has_unknown: bool, is_truncated: bool, output: Output) -> Result<(), Failure> {
+    match count {
+        0 if has_unknown => Err(Failure::new("no cause found in what could be read")
+            .advise("see the warnings above, and `quorate cluster status`")),
+        0 if output.is_json() => Ok(()),
+        0 => print_line("no cause found"),
+        count if is_truncated => output.truncated(Failure::unhealthy(format!("more than {count} causes found"))),
+        count => Err(Failure::unhealthy(format!("{} found", counted(count, "cause")))),
+    }
+}
+
 impl Diagnose {
     pub(crate) async fn run(
         &self,
@@ -122,6 +146,7 @@ impl Diagnose {
         output: Output,
         server_side: Option<&dyn ServerSide>,
     ) -> Result<(), Failure> {
+        let mut is_truncated = false;
         let (findings, mut bundle, unknown) = if self.symptom == Some(Symptom::Start) {
             let finding = |(cause, remedy)| Finding { symptom: Symptom::Start, kind: None, cause, remedy };
             let obstacles = server_side.ok_or_else(Failure::client_only)?.obstacles(&self.node);
@@ -153,6 +178,7 @@ impl Diagnose {
             let stopped = stopped.into_iter().filter(|it| !is_reported(it));
             let mut findings: Vec<_> = stopped.map(|it| Symptom::Backlog.finding(it)).collect();
             findings.extend(self.findings(&mut observation));
+            is_truncated = observation.of_nodes.iter().any(|of_nodes| lacks_omitted(&findings, of_nodes));
             (findings, observation.bundle(), observation.unknown)
         };
 
@@ -166,13 +192,7 @@ impl Diagnose {
             save(file, &bundle)?;
         }
 
-        match findings.len() as u64 {
-            0 if !unknown.is_empty() => Err(Failure::new("no cause found in what could be read")
-                .advise("see the warnings above, and `quorate cluster status`")),
-            0 if output.is_json() => Ok(()),
-            0 => print_line("no cause found"),
-            count => Err(Failure::unhealthy(format!("{} found", counted(count, "cause")))),
-        }
+        conclude(findings.len() as u64, !unknown.is_empty(), is_truncated, output)
     }
 
     /// Returns the findings for the chosen symptom, or for all. If a chosen symptom doesn't show during `--watch`,

@@ -64,7 +64,7 @@ impl GroupCommand {
                     [only] => only.clone(),
                     [first, others @ ..] => format!("{first}; likewise for {} more", others.len()),
                 };
-                Err(Failure::partial(why).advise("see `quorate cluster status`"))
+                output.truncated(Failure::partial(why).advise("see `quorate cluster status`"))
             }
             Self::Get { name, share_groups } => get(connect, name, *share_groups, output).await,
             Self::Seek(seek) => seek.run(connect, output).await,

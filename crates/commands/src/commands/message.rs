@@ -6,7 +6,7 @@ use self::status::{Delivery, Row, State};
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::messages;
-use crate::output::Output;
+use crate::output::{ListLimit, Output};
 use crate::removal::{Confirmation, Removal};
 use crate::terminal::notice;
 use crate::values::{counted, position, shown_time, time_ms};
@@ -14,7 +14,7 @@ use clap::{Args, Subcommand};
 use quorate_client::{Client, MessageQuery, Messages, Start};
 use quorate_model::period::parse_duration;
 use serde::Serialize;
-use std::io::{self, BufWriter, Write};
+use std::io;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MessageCommand {
@@ -82,9 +82,9 @@ pub(crate) struct List {
     /// List the newest messages first, by publish time across all partitions, back to --from
     #[arg(long)]
     newest_first: bool,
-    /// Maximum number of messages
-    #[arg(short, long, default_value_t = 100)]
-    count: usize,
+    /// Maximum number of messages [default: 100, and exit code 3 if there are more]
+    #[arg(short, long)]
+    count: Option<usize>,
 }
 
 #[derive(Debug, Args)]
@@ -165,36 +165,28 @@ impl List {
             filter: self.filter.clone(),
             without_data: false,
         };
-        let mut out = BufWriter::new(io::stdout());
+        let limit = ListLimit { count: self.count, default: 100 };
+        let mut out = io::stdout();
 
         if let Some(subscription) = &self.subscription {
             let states = Vec::from_iter(self.state.iter().map(|state| (*state).into()));
             let found = if self.newest_first {
-                client.list_newest_by_state(subscription, &states, &query, self.count).await?
+                client.list_newest_by_state(subscription, &states, &query, limit.fetched()).await?
             } else {
-                client.list_by_state(subscription, &states, &query, self.count).await?
+                client.list_by_state(subscription, &states, &query, limit.fetched()).await?
             };
-            for (message, status) in found {
-                messages::write_with_status(
-                    &mut out,
-                    &message,
-                    &status::name(&status),
-                    Row::of(&status),
-                    output.format,
-                )?;
-            }
-            return Ok(out.flush()?);
+            return limit.print(&found, output, |listed| {
+                let status = &listed.1;
+                messages::write_with_status(&mut out, &listed.0, &status::name(status), Row::of(status), output.format)
+            });
         }
 
         let found = if self.newest_first {
-            client.describe_newest(&query, self.count).await?
+            client.describe_newest(&query, limit.fetched()).await?
         } else {
-            client.list(&query, self.count).await?
+            client.list(&query, limit.fetched()).await?
         };
-        for message in found {
-            messages::write_message(&mut out, &message, output.format)?;
-        }
-        Ok(out.flush()?)
+        limit.print(&found, output, |message| messages::write_message(&mut out, message, output.format))
     }
 }
 

@@ -117,12 +117,6 @@ fn report_details(done: &Restored, skip_offsets: Option<u64>) {
     }
     done.stopped.iter().for_each(|what| notice!("note: subscription {what}"));
 
-    for topic in &done.incomplete {
-        notice!("warning: topic {topic} may lack messages of that time: it was deleted or trimmed before the next run");
-    }
-    for topic in &done.compacted_since {
-        notice!("warning: topic {topic} may lack messages of that time: it was compacted before the next run");
-    }
     if done.undeleted_messages > 0 {
         let messages = counted(done.undeleted_messages, "deleted message");
         notice!("warning: {messages} came back: the backup doesn't show whether the deletion was before that time");
@@ -209,7 +203,12 @@ fn missing(done: &Restored) -> Option<(String, &'static str)> {
     });
     let closed = done.closed.iter().map(|topic| format!("topic {topic} stays closed to clients"));
     let incomplete = done.incomplete_partitions.iter().map(describe).chain(report_lost_blobs(&done.missing_blobs));
-    let lines: Vec<_> = damaged.chain(incomplete).chain(closed).collect();
+    let mut lines: Vec<_> = damaged.chain(incomplete).chain(done.gaps.iter().cloned()).collect();
+    for (topics, cause) in [(&done.incomplete, "deleted or trimmed"), (&done.compacted_since, "compacted")] {
+        let lacks = |topic| format!("topic {topic} may lack messages of that time: it was {cause} before the next run");
+        lines.extend(topics.iter().map(lacks));
+    }
+    lines.extend(closed);
     let advice = if done.closed.is_empty() {
         "the topics are open; publish the missing messages again if you have them"
     } else {

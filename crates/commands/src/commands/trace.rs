@@ -38,8 +38,10 @@ impl TraceMessage {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         let client = connect.client()?;
         let trace = client.trace(self.message_id(&client).await?, self.search).await?;
-        let mut followed = self.follow(&client, &trace).await;
-        output.lines(&object(&trace, &mut followed.clone()), || text(&trace, &mut followed))
+        let mut failures = Vec::new();
+        let mut followed = self.follow(&client, &trace, &mut failures).await;
+        output.lines(&object(&trace, &mut followed.clone()), || text(&trace, &mut followed))?;
+        if failures.is_empty() { Ok(()) } else { Err(Failure::partial(failures.join("\n"))) }
     }
 
     async fn message_id(&self, client: &Client) -> Result<String, Failure> {
@@ -54,8 +56,9 @@ impl TraceMessage {
         }
     }
 
-    /// Traces the copies of a message and their copies, the nearest first.
-    async fn follow(&self, client: &Client, first: &Trace) -> Followed {
+    /// Traces the copies of a message and their copies, the nearest first. Adds a line to `failures` for each copy that
+    /// exists, but can't be traced.
+    async fn follow(&self, client: &Client, first: &Trace, failures: &mut Vec<String>) -> Followed {
         let mut followed = Followed::new();
         let mut waiting = VecDeque::from_iter(copy_ids(first));
         for _ in 0..self.follow {
@@ -65,6 +68,7 @@ impl TraceMessage {
                     waiting.extend(copy_ids(&trace));
                     followed.insert(id, trace);
                 }
+                Err(error) if error.retryable() => failures.push(format!("message {id} can't be traced: {error}")),
                 Err(error) => notice!("message {id} can't be traced: {error}"),
             }
         }

@@ -35,7 +35,8 @@ pub(super) async fn show(access: &Access, output: Output) -> Result<(), Failure>
     output.lines(&UnavailableRow { unavailable_node_ids }, || {
         let nodes: Vec<String> = report.unavailable_nodes.iter().map(ToString::to_string).collect();
         vec![String::new(), format!("The report is incomplete: no answer from node {}", nodes.join(", "))]
-    })
+    })?;
+    Err(Failure::partial("the report lacks the refusals of some nodes").advise("see `quorate cluster status`"))
 }
 
 impl From<Refusal> for RefusalRow {

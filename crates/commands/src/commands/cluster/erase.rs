@@ -11,11 +11,12 @@ use serde_json::{Value, json};
 use crate::commands::subscription::details::time_text;
 use crate::failure::Failure;
 use crate::output::Output;
-use crate::terminal::notice;
 use crate::values::{Limit, age_limit, counted};
 use crate::waiting::{Progress, Wait};
 
 /// Remove all deleted messages and resources from the files of every node. Backups and mirrors keep their copies
+///
+/// With --wait, the exit code is 3 if the erasure had to leave data, such as replaced values or blobs.
 #[derive(Debug, Args)]
 pub(crate) struct Erase {
     #[command(flatten)]
@@ -23,9 +24,6 @@ pub(crate) struct Erase {
     /// Also erase at this interval from now on, such as 7d, or `never`
     #[arg(long, value_name = "DURATION", value_parser = interval)]
     every: Option<Duration>,
-    /// Exit with 3 if the erasure had to leave data, such as replaced values or blobs
-    #[arg(long, requires = "wait")]
-    strict: bool,
 }
 
 /// Parses the interval of `--every`. `never` becomes zero, which ends the repetition.
@@ -49,8 +47,6 @@ impl Erase {
         let done = self.wait.until_done(&format!("erasure {number}"), progress).await?;
 
         let left = done.as_ref().map(left_by).unwrap_or_default();
-        left.iter().filter(|_| !self.strict).for_each(|what| notice!("warning: {what}"));
-
         let object = json!({
             "number": number,
             "done": done.is_some(),
@@ -64,7 +60,7 @@ impl Erase {
             Some(_) => format!("erasure {number} is done, but had to leave some data"),
             None => format!("erasure {number} has begun; `quorate cluster erasure` shows the progress"),
         })?;
-        if self.strict && !left.is_empty() { Err(Failure::partial(left.join("\n"))) } else { Ok(()) }
+        if left.is_empty() { Ok(()) } else { Err(Failure::partial(left.join("\n"))) }
     }
 }
 

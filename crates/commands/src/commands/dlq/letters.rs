@@ -2,11 +2,11 @@
 
 use crate::failure::Failure;
 use crate::messages;
-use crate::output::{Format, Output, print_line};
+use crate::output::{Format, ListLimit, Output, print_line};
 use clap::Args;
 use futures::{StreamExt, TryStreamExt};
 use quorate_client::{Client, ReceivedMessage, Start};
-use std::io::{self, Write};
+use std::io;
 use std::time::Duration;
 
 /// Prefix of the attributes that the broker adds to a dead letter.
@@ -17,9 +17,9 @@ const PREFIX: &str = "quorate.";
 pub(crate) struct Peek {
     /// Dead-letter topic to show
     topic: String,
-    /// Maximum number of dead letters
-    #[arg(short, long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=10_000))]
-    count: u64,
+    /// Maximum number of dead letters [default: 10, and exit code 3 if there are more]
+    #[arg(short, long, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    count: Option<u16>,
     /// Show the oldest ones first
     #[arg(long)]
     oldest: bool,
@@ -27,6 +27,7 @@ pub(crate) struct Peek {
 
 impl Peek {
     pub(super) async fn run(&self, client: &Client, time_limit: Duration, output: Output) -> Result<(), Failure> {
+        let limit = ListLimit { count: self.count.map(usize::from), default: 10 };
         let mut letters: Vec<ReceivedMessage> = if self.oldest {
             let partitions = client.topics().get(&self.topic).await?.partitions;
             let mut letters = Vec::new();
@@ -34,12 +35,11 @@ impl Peek {
                 // Read only `count` messages of each partition.
                 let reader = client.reader(&self.topic).partition(partition, Start::Earliest);
                 let reader = reader.patience(time_limit).stop_at_end().build().await?;
-                let wanted = usize::try_from(self.count).unwrap_or(usize::MAX);
-                letters.extend(reader.take(wanted).try_collect::<Vec<_>>().await?);
+                letters.extend(reader.take(limit.fetched()).try_collect::<Vec<_>>().await?);
             }
             letters
         } else {
-            let reader = client.reader(&self.topic).from(Start::Last(self.count));
+            let reader = client.reader(&self.topic).from(Start::Last(limit.fetched() as u64));
             reader.patience(time_limit).stop_at_end().build().await?.try_collect().await?
         };
 
@@ -47,16 +47,14 @@ impl Peek {
         if !self.oldest {
             letters.reverse();
         }
-        letters.truncate(usize::try_from(self.count).unwrap_or(usize::MAX));
 
         let mut out = io::stdout();
-        for letter in &letters {
+        limit.print(&letters, output, |letter| {
             if output.format == Format::Text {
                 print_line(&describe_origin(&letter.attributes))?;
             }
-            messages::write_message(&mut out, letter, output.format)?;
-        }
-        Ok(out.flush()?)
+            messages::write_message(&mut out, letter, output.format)
+        })
     }
 }
 

@@ -12,7 +12,6 @@ use super::begin;
 use super::messages::Messages;
 use crate::failure::Failure;
 use crate::output::Output;
-use crate::terminal::notice;
 use crate::values::{counted, counted_as};
 
 /// Store a half message, and print its handle: nobody sees the messages until it is published
@@ -99,17 +98,16 @@ impl List {
         let listed = client.pending_transactions(self.topic.as_deref()).await?;
         let rows: Vec<Row> = listed.transactions.into_iter().map(Row::of).collect();
         output.list(&["state", "handle", "id", "home", "to", "messages", "age", "waits for"], &rows, Row::cells)?;
+        if listed.unavailable_partitions > 0 {
+            let partitions = counted(listed.unavailable_partitions, "partition");
+            let text = format!("the list may be incomplete: no leader answered for {partitions}");
+            return output.truncated(Failure::unhealthy(text).advise("see `quorate cluster status`"));
+        }
         if listed.omitted > 0 {
-            notice!("{} shown", counted_as(listed.omitted, "newer one isn't", "newer ones aren't"));
+            let text = format!("{} shown", counted_as(listed.omitted, "newer one isn't", "newer ones aren't"));
+            return output.truncated(Failure::partial(text));
         }
-        if listed.unavailable_partitions == 0 {
-            return Ok(());
-        }
-        let text = format!(
-            "the list may be incomplete: no leader answered for {}",
-            counted(listed.unavailable_partitions, "partition")
-        );
-        Err(Failure::unhealthy(text).advise("see `quorate cluster status`"))
+        Ok(())
     }
 }
 
