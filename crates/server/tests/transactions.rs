@@ -70,6 +70,46 @@ async fn a_transaction_is_atomic_and_idempotent() {
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_ack_in_a_transaction_does_not_overtake_an_unfinished_message_of_its_key() {
+    let mut cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "orders", 1).await;
+    let subscription = v1::Subscription {
+        name: "billing".to_owned(),
+        topic: "orders".to_owned(),
+        ordered: true,
+        ..Default::default()
+    };
+    let request = v1::CreateSubscriptionRequest { subscription: Some(subscription), ..Default::default() };
+    subscriptions(&address).await.create_subscription(request).await.unwrap();
+    let keyed = |key: &str| v1::Message { ordering_key: key.to_owned(), ..message("x") };
+    let messages = ["a", "a", "a", "a", "b", ""].map(keyed).into();
+    let request = v1::PublishRequest { topic: "orders".to_owned(), partition: Some(0), messages };
+    nodes::publisher(&address).await.publish(request).await.unwrap();
+
+    let mut worker = Stream::open_prefetching(&address, "billing", 10).await;
+    let deliveries = worker.at_least(6).await;
+    assert_eq!((deliveries[0].run_alone, deliveries[0].attempts_left), (false, None));
+    let acknowledge = async |indices: &[usize]| {
+        let ack_ids = indices.iter().map(|index| deliveries[*index].ack_id.clone()).collect();
+        let request =
+            v1::CommitTransactionRequest { subscription: "billing".to_owned(), ack_ids, ..Default::default() };
+        commit(&address, request).await.map(drop).map_err(|status| refusal(&status).1)
+    };
+    assert_eq!(acknowledge(&[3]).await, Ok(()), "the holder of a lease chooses its order itself");
+
+    cluster.stop_node(1).await;
+    cluster.start_node(1).await;
+    nodes::ready(&address).await;
+    assert_eq!(acknowledge(&[2]).await, Err("DELIVERY_LOST".to_owned()));
+    assert_eq!(acknowledge(&[0, 2]).await, Err("DELIVERY_LOST".to_owned()));
+    for in_order in [&[5][..], &[4], &[0, 1], &[2]] {
+        assert_eq!(acknowledge(in_order).await, Ok(()), "{in_order:?}");
+    }
+    cluster.stop().await;
+}
+
 pub(crate) async fn subscribe(address: &str, topic: &str, name: &str) {
     let subscription = v1::Subscription { name: name.to_owned(), topic: topic.to_owned(), ..Default::default() };
     let request = v1::CreateSubscriptionRequest { subscription: Some(subscription), ..Default::default() };

@@ -17,7 +17,7 @@ use crate::platform::limits::{ACK_IDS_MAX, CONSUMERS_LISTED_MAX};
 /// Converts a delivery of a subscription to `topic` to protobuf.
 #[must_use]
 pub fn to_wire(topic: &str, delivery: Delivery) -> v1::Delivery {
-    let Delivery { ack_id, attempt, last_error, key_order, record, .. } = delivery;
+    let Delivery { ack_id, attempt, last_error, run_alone, attempts_left, key_order, record, .. } = delivery;
     let key_order = match key_order {
         KeyOrder::None => v1::KeyOrder::Unspecified,
         KeyOrder::First => v1::KeyOrder::First,
@@ -29,6 +29,8 @@ pub fn to_wire(topic: &str, delivery: Delivery) -> v1::Delivery {
         delivery_attempt: attempt,
         last_error,
         key_order: key_order.into(),
+        run_alone,
+        attempts_left,
     }
 }
 
@@ -49,6 +51,8 @@ pub(crate) fn from_wire(wire: v1::Delivery) -> Result<Delivery, ApiError> {
         ack_id,
         attempt: wire.delivery_attempt,
         last_error: wire.last_error,
+        run_alone: wire.run_alone,
+        attempts_left: wire.attempts_left,
         key_order,
         record,
         memory: Default::default(),
@@ -122,6 +126,8 @@ pub(crate) fn status(status: PartitionStatus) -> v1::SubscriptionPartitionStatus
         backlog_messages: status.backlog_messages,
         oldest_unacknowledged_age: status.oldest_unacknowledged_age.and_then(|age| age.try_into().ok()),
         in_flight_messages: status.in_flight_messages,
+        longest_in_flight: status.longest_in_flight.and_then(|time| time.try_into().ok()),
+        waiting_for_key_messages: status.waiting_for_key,
         delayed_messages: status.delayed_messages,
         acknowledged_total: status.acknowledged_total,
         redelivered_total: status.redelivered_total,

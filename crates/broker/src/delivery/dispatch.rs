@@ -242,16 +242,18 @@ impl Dispatch {
         }
     }
 
-    /// The number of the current attempt of a message, and the time of its delivery; `None` if it isn't in flight.
+    /// What the dispatcher knows about a message, and the consumer that has it in flight, if that is still known.
     pub(crate) async fn delivery_of(
         &self,
         group: GroupId,
         subscription: SubscriptionId,
         position: Position,
-    ) -> Option<(u32, u64)> {
+    ) -> Option<(Inspection, Option<Arc<ConsumerIdentity>>)> {
         let (answer, answered) = oneshot::channel();
-        self.existing(group, subscription)?.send(DispatchCommand::Inspect(vec![position], answer)).await;
-        answered.await.ok()?.pop()?.in_flight
+        let handle = self.existing(group, subscription)?;
+        handle.send(DispatchCommand::Inspect(vec![position], answer)).await;
+        let inspection = answered.await.ok()?.pop()?;
+        Some((inspection, inspection.consumer.and_then(|consumer| handle.consumer_stats.identity(consumer))))
     }
 
     /// Number of subscribers in a partition that this node leads.

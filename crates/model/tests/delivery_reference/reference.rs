@@ -59,7 +59,7 @@ pub(crate) struct Message {
     /// The state in the current leader's memory, which may not be committed yet.
     now: State,
     out: Option<HeldLease>,
-    /// The lease of the last delivery, if that delivery failed or was recalled.
+    /// The lease of the last delivery, if that delivery failed while no earlier one of its key was in flight.
     came_back: Option<LeaseId>,
 }
 
@@ -181,15 +181,9 @@ impl Reference {
             }
             AckAction::Nack { pause_ms: pause } => {
                 let pause_ms = pause.unwrap_or_else(|| pause_ms(&rules, message.now.failed + 1));
-                let behind = self.behind(offset);
                 self.fails(offset, now_ms, now_ms + pause_ms);
-                behind.into_iter().for_each(|behind| self.at_mut(behind).came_back = None);
             }
-            AckAction::Release => {
-                let behind = self.behind(offset);
-                self.comes_back(offset);
-                behind.into_iter().for_each(|behind| self.at_mut(behind).came_back = None);
-            }
+            AckAction::Release => self.comes_back(offset),
             AckAction::Extend { by_ms } => {
                 message.out.iter_mut().for_each(|out| out.deadline_ms = now_ms + by_ms);
                 return expected(Outcome::Done, true);
@@ -209,10 +203,13 @@ impl Reference {
 
     /// Ends a message's delivery, and recalls the later in-flight messages of its ordering key.
     fn comes_back(&mut self, offset: Offset) {
-        for offset in self.behind(offset).into_iter().chain([offset]) {
-            let message = self.at_mut(offset);
-            message.came_back = message.out.take().map(|out| out.lease);
+        for behind in self.behind(offset) {
+            self.at_mut(behind).out = None;
         }
+        let key = self.key_of(self.at(offset));
+        let lease = self.at_mut(offset).out.take().map(|out| out.lease);
+        let is_behind = key.is_some() && self.messages.iter().any(|other| other.key == key && other.out.is_some());
+        self.at_mut(offset).came_back = lease.filter(|_| !is_behind);
     }
 
     fn fails(&mut self, offset: Offset, now_ms: u64, due_ms: u64) {

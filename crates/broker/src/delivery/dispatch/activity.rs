@@ -2,6 +2,7 @@
 //! actor records them, and a request for the subscription's status reads them.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -67,6 +68,25 @@ impl ConsumerIdentity {
     }
 }
 
+/// Names the consumer in a sentence, such as `worker "web-1" (key:billing) at 10.0.0.7`.
+impl fmt::Display for ConsumerIdentity {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.kind {
+            ConsumerKind::Push => return write!(formatter, "the push endpoint"),
+            ConsumerKind::Route => return write!(formatter, "the route"),
+            _ if self.name.is_empty() => write!(formatter, "a worker")?,
+            _ => write!(formatter, "worker {:?}", self.name)?,
+        }
+        if !self.caller.is_empty() {
+            write!(formatter, " ({})", self.caller)?;
+        }
+        if !self.address.is_empty() {
+            write!(formatter, " at {}", self.address)?;
+        }
+        Ok(())
+    }
+}
+
 impl ConsumerStats {
     /// Records a new session, and returns the id of its consumer. All pulls with the same identity count as one
     /// consumer. Returns `None` for a new worker that pulls if [`PULLERS_MAX`] are known already.
@@ -102,6 +122,12 @@ impl ConsumerStats {
         let mut recorded = self.0.lock();
         let gone = recorded.pullers.extract_if(.., |_, (_, last_ms)| !is_recent(*last_ms, now_ms));
         gone.map(|(_, (puller, _))| puller.id).collect()
+    }
+
+    pub(super) fn identity(&self, consumer: ConsumerId) -> Option<Arc<ConsumerIdentity>> {
+        let recorded = self.0.lock();
+        let mut all = recorded.sessions.values().chain(recorded.pullers.values().map(|(puller, _)| puller));
+        all.find(|connected| connected.id == consumer).map(|connected| Arc::clone(&connected.identity))
     }
 
     pub(super) fn set_figures(&self, figures: BTreeMap<ConsumerId, ConsumerFigures>) {

@@ -346,6 +346,7 @@ impl DispatchLoop {
     fn report_gauges(&mut self) {
         let mut now = self.dispatcher.gauges();
         now.reached_limit = now.reached_limit.or(self.lacks_memory.then_some((DeliveryLimit::Memory, 0)));
+        now.oldest_delivery_ms = now.oldest_delivery_ms.map(|ms| ms.saturating_add_signed(self.clock.step_ms()));
         if let BreakerState::Open { since_ms, .. } = &mut now.breaker {
             *since_ms = since_ms.saturating_add_signed(self.clock.step_ms());
         }

@@ -12,6 +12,10 @@ pub struct Delivery {
     pub attempt: u32,
     /// The error that the consumer reported for the previous attempt, if any.
     pub last_error: String,
+    /// Whether the previous attempt may have crashed its consumer, so that no other handler may run beside this one.
+    pub run_alone: bool,
+    /// How many attempts may follow this one; `None`: no limit.
+    pub attempts_left: Option<u32>,
     /// How the delivery relates to earlier deliveries with the same ordering key.
     pub key_order: KeyOrder,
     /// The message.

@@ -24,6 +24,9 @@ pub(crate) struct PartitionStatus {
     pub(crate) backlog_messages: u64,
     pub(crate) oldest_unacknowledged_age: Option<Duration>,
     pub(crate) in_flight_messages: u64,
+    /// For how long the oldest delivery has been in flight.
+    pub(crate) longest_in_flight: Option<Duration>,
+    pub(crate) waiting_for_key: u64,
     pub(crate) delayed_messages: u64,
     pub(crate) acknowledged_total: u64,
     pub(crate) redelivered_total: u64,
@@ -116,13 +119,11 @@ impl Dispatch {
                 Some(led) => Box::pin(self.count(&led, subscription, start, until)).await,
                 None => Default::default(),
             };
-        let BacklogCount { depths, depths_partial, accuracy, position, lowest_owed, end, filter_failed, sample } =
-            count;
+        let BacklogCount { depths, depths_partial, accuracy, position, lowest_owed, end, sample, .. } = count;
 
         let map = self.cluster.map.current();
         let forecasts = &self.cluster.forecasts;
         let pair = (group.id(), subscription);
-        let controls = map.controls(subscription);
         let has_kept_leases =
             gauges.kept_leases > 0 || self.leases.has(group.id(), group.leadership().term, subscription);
 
@@ -131,13 +132,15 @@ impl Dispatch {
             backlog_messages: depths.iter().map(|depth| depth.ready + depth.waiting).sum(),
             oldest_unacknowledged_age: sample.and_then(|it| it.age),
             in_flight_messages: gauges.in_flight as u64,
+            longest_in_flight: gauges.oldest_delivery_ms.map(|ms| Duration::from_millis(now_ms.saturating_sub(ms))),
+            waiting_for_key: gauges.waiting_for_key as u64,
             delayed_messages: standing.delayed,
             acknowledged_total: standing.tally.acknowledged,
             redelivered_total: standing.tally.returned,
             dead_lettered_total: standing.tally.dead_lettered,
             lost_total: standing.tally.lost,
             filtered_total,
-            filter_failed_message: filter_failed.map(|offset| MessageId::new(partition, offset)),
+            filter_failed_message: count.filter_failed.map(|offset| MessageId::new(partition, offset)),
             expired_total: standing.tally.expired,
             cancelled_total,
             dead_letters_waiting: standing.dead_letters_waiting,
@@ -147,8 +150,8 @@ impl Dispatch {
             end_offset: end.get(),
             has_native_consumers: has_kept_leases || consumers.iter().any(|it| !it.identity.is_share_member),
             consumers,
-            is_paused: controls.paused,
-            breaker: shown_breaker(gauges.breaker, controls.breaker.is_some()),
+            is_paused: map.controls(subscription).paused,
+            breaker: shown_breaker(gauges.breaker, map.controls(subscription).breaker.is_some()),
             last_error,
             attempts: standing.attempts.into_iter().collect(),
             depths,

@@ -12,7 +12,8 @@ pub(crate) mod pending;
 use prost::Message as _;
 use quorate_model::partition::Acknowledged;
 use quorate_model::partition::commit::{self, transaction_key};
-use quorate_model::{AckId, Offset, Reason};
+use quorate_model::{AckId, Offset, PartitionId, Reason};
+use quorate_proto::internal::Placed;
 use quorate_proto::v1;
 
 use super::engine::batches::{New, TopicBatches, validated_batches};
@@ -30,6 +31,16 @@ unary_operations! {
     commit_transaction(CommitTransactionRequest) -> CommitTransactionResponse = handle_commit_transaction;
     /// Lists half messages, and committed messages that aren't in their topics yet.
     list_transactions(ListTransactionsRequest) -> ListTransactionsResponse = handle_list_transactions;
+}
+
+/// The deliveries that a transaction acknowledges. The default stands for none.
+#[derive(Default)]
+struct TransactionAcks {
+    /// Their partition.
+    primary: Option<Partition>,
+    acknowledged: Option<Acknowledged>,
+    /// Their ack ids, if the subscription is ordered.
+    ordered: Vec<AckId>,
 }
 
 /// Checks the number of a transaction's messages, the length of its id, and that its fields fit together.
@@ -54,6 +65,24 @@ fn check_request(request: &v1::CommitTransactionRequest) -> Result<(), ApiError>
         return Err(ApiError::invalid_length(Reason::InvalidArgument, "ack_ids", request.ack_ids.len(), expected));
     }
     Ok(())
+}
+
+/// The result for each of a transaction's `count` messages. `positions` has the partition of each batch, and the
+/// positions of its messages in the request.
+fn published(places: &[Placed], positions: Vec<(PartitionId, Vec<usize>)>, count: usize) -> Vec<v1::Published> {
+    let mut published = vec![v1::Published::default(); count];
+    for (batch, (partition, positions)) in places.iter().zip(positions) {
+        for (nth, position) in (0_u64..).zip(positions) {
+            let placed = batch.offset.map(|base| Offset::new(base + nth));
+            published[position] = v1::Published {
+                message_id: placed.map(|offset| convert::message_id(partition, offset)).unwrap_or_default(),
+                partition: partition.index,
+                offset: placed.map_or(0, Offset::get),
+                duplicate: None,
+            };
+        }
+    }
+    published
 }
 
 impl Session {
@@ -84,7 +113,8 @@ impl Session {
         let named = if is_own { Some(transaction_key(&self.scoped_id(&request.transaction_id))) } else { named };
         let id = named.unwrap_or(placement);
 
-        let (primary, acknowledged) = self.acknowledged(&request.subscription, &request.ack_ids).await?.unzip();
+        let TransactionAcks { primary, acknowledged, ordered } =
+            self.acknowledged(&request.subscription, &request.ack_ids).await?;
         let now_ms = self.cluster.env.wall_clock_ms();
         let messages = request.messages.into_iter().map(|message| {
             let mut new = New::from_wire(message, now_ms)?;
@@ -105,20 +135,9 @@ impl Session {
             return self.hold(&primary, id, held, deadline).await;
         }
         let request = commit::Request::Commit { id: named, acknowledged, batches };
-        let response = self.commit(&primary, request, Routing::Forward, deadline).await?;
+        let response = self.commit_in_key_order(&primary, request, &ordered, Routing::Forward, deadline).await?;
 
-        let mut published = vec![v1::Published::default(); count];
-        for (batch, (partition, positions)) in response.places.iter().zip(positions) {
-            for (nth, position) in (0_u64..).zip(positions) {
-                let placed = batch.offset.map(|base| Offset::new(base + nth));
-                published[position] = v1::Published {
-                    message_id: placed.map(|offset| convert::message_id(partition, offset)).unwrap_or_default(),
-                    partition: partition.index,
-                    offset: placed.map_or(0, Offset::get),
-                    duplicate: None,
-                };
-            }
-        }
+        let published = published(&response.places, positions, count);
         let pending = response.places.iter().map(|batch| batch.pending).sum();
         Ok(v1::CommitTransactionResponse { published, pending, handle: String::new(), duplicate: response.repeated })
     }
@@ -131,13 +150,9 @@ impl Session {
         caller.map_or_else(|| id.to_owned(), |caller| format!("{caller}\0{id}"))
     }
 
-    /// The deliveries that a transaction acknowledges, and their partition.
-    async fn acknowledged(
-        &self,
-        subscription: &str,
-        ack_ids: &[String],
-    ) -> Result<Option<(Partition, Acknowledged)>, ApiError> {
-        let Some(first) = ack_ids.first() else { return Ok(None) };
+    /// Parses and checks the ack ids of a transaction.
+    async fn acknowledged(&self, subscription: &str, ack_ids: &[String]) -> Result<TransactionAcks, ApiError> {
+        let Some(first) = ack_ids.first() else { return Ok(TransactionAcks::default()) };
         if ack_ids.len() > ACK_IDS_MAX {
             let expected = format!("at most {ACK_IDS_MAX} of them");
             return Err(ApiError::invalid_length(Reason::InvalidArgument, "ack_ids", ack_ids.len(), &expected));
@@ -150,6 +165,7 @@ impl Session {
         };
         let AckId { partition, generation, .. } = parse(first)?;
         let mut positions = Vec::with_capacity(ack_ids.len());
+        let mut ordered = Vec::new();
         for text in ack_ids {
             let id = parse(text)?;
             if id.partition != partition {
@@ -161,11 +177,15 @@ impl Session {
                 return Err(ApiError::new(Reason::DeliveryLost, text));
             }
             positions.push(id.position);
+            if subscription.ordered {
+                ordered.push(id);
+            }
         }
         positions.sort();
         positions.dedup();
-        let primary = self.cluster.partition(partition.topic, partition.index).await?;
-        Ok(Some((primary, Acknowledged { subscription: subscription.id, generation, positions })))
+        let primary = Some(self.cluster.partition(partition.topic, partition.index).await?);
+        let acknowledged = Some(Acknowledged { subscription: subscription.id, generation, positions });
+        Ok(TransactionAcks { primary, acknowledged, ordered })
     }
 }
 

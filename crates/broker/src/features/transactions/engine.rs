@@ -3,6 +3,7 @@
 
 pub(crate) mod batches;
 pub(crate) mod commits;
+mod late_acks;
 pub(crate) mod outbox;
 
 use std::sync::Arc;

@@ -129,7 +129,12 @@ impl Overdue {
     async fn expire(&self, broker: &Arc<Broker>, handle: &Handle) -> Result<(), ApiError> {
         let request =
             Arc::new(Request::Decide { id: self.id, topics: handle.topics.clone(), decision: Decision::Expire });
-        if !broker.transactions.commit_here(&self.group, request, Deadline::after(SETTLEMENT_TIMEOUT)).await?.repeated {
+        if !broker
+            .transactions
+            .commit_here(&self.group, request, &[], Deadline::after(SETTLEMENT_TIMEOUT))
+            .await?
+            .repeated
+        {
             warn!(%handle, transaction_id = self.held.name, "a half message was discarded: nobody decided in time");
             if broker.cluster.map.current().access.mode != AccessMode::Open {
                 let name = handle.topics.first().map(ToString::to_string).unwrap_or_default();

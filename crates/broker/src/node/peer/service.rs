@@ -8,7 +8,7 @@ use futures::stream::{self, BoxStream, StreamExt};
 use quorate_consensus::RaftGroup;
 use quorate_consensus::env::CertifiedNode;
 use quorate_model::partition::commit;
-use quorate_model::{GroupId, Offset, PartitionId, ReplicaId, SubscriptionId, TopicId};
+use quorate_model::{AckId, GroupId, Offset, PartitionId, ReplicaId, SubscriptionId, TopicId};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::node_service_server::NodeService;
 use quorate_proto::v1::{ExportPartitionResponse, GetMetricsResponse, ReadStreamResponse, TraceMessageResponse};
@@ -350,9 +350,10 @@ service!(
             let deadline = Deadline::of(request.metadata());
             let committed = async {
                 let group = self.led(request.get_ref().group_id)?;
+                let acks = Vec::from_iter(request.get_ref().ordered_ack_ids.iter().flat_map(|id| AckId::parse(id)));
                 let request = commit::Request::decode(&request.get_ref().request);
                 let request = request.map_err(|error| ApiError::internal(error.to_string()))?;
-                self.broker.transactions.commit_here(&group, Arc::new(request), deadline).await
+                self.broker.transactions.commit_here(&group, Arc::new(request), &acks, deadline).await
             };
             self.unary("Commit", committed).await
         }

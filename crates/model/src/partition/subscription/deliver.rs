@@ -19,6 +19,7 @@ mod breaker;
 mod cancelling;
 mod consumers;
 mod controlling;
+mod crashes;
 mod delivering;
 mod dispatch_limits;
 mod estimated;
@@ -174,6 +175,10 @@ pub struct Delivery {
     pub attempt: u32,
     /// The error text of the last nack.
     pub error: String,
+    /// Whether the previous attempt may have crashed its consumer, so that no other handler may run beside this one.
+    pub run_alone: bool,
+    /// How many attempts may follow this one; `None`: no limit.
+    pub attempts_left: Option<u32>,
     /// Size of the message's data.
     pub bytes: u32,
     /// Lets a subscriber detect which earlier deliveries of the ordering key were recalled.
@@ -188,6 +193,14 @@ pub enum Return {
         /// The pause before the next attempt; `None`: as the retry policy says.
         pause_ms: Option<u64>,
         /// The subscriber's error text.
+        error: String,
+    },
+    /// The attempt ended without an ack or a nack, so the message may have crashed its consumer. This is treated like
+    /// `Failed`, and the next attempt runs alone.
+    Unanswered {
+        /// The pause before the next attempt; `None`: as the retry policy says.
+        pause_ms: Option<u64>,
+        /// How the attempt ended. If this is empty, the message keeps its earlier error text.
         error: String,
     },
     /// The application didn't process the message, so the attempt doesn't count.
@@ -220,6 +233,10 @@ pub struct Gauges {
     pub scheduled: usize,
     /// Messages that are ready for delivery.
     pub ready: usize,
+    /// Messages in the queues of their ordering keys. Those that have overflowed a queue aren't counted.
+    pub waiting_for_key: usize,
+    /// The time of the oldest delivery that is in flight.
+    pub oldest_delivery_ms: Option<u64>,
     /// The number of sessions.
     pub sessions: usize,
     /// The state of the circuit breaker.
@@ -239,6 +256,8 @@ pub struct Dispatcher {
     settled: BTreeMap<Lane, Settled>,
     /// Messages with failed attempts, including uncommitted changes.
     retries: BTreeMap<Position, Retry>,
+    /// The retries whose last counted attempt was [`Return::Unanswered`].
+    suspects: BTreeSet<Position>,
     /// Messages below this offset are not delivered.
     floor: Offset,
     /// See [`SubscriptionState::skipped`].
@@ -261,6 +280,7 @@ pub struct Dispatcher {
     /// transferred.
     first_own_lease: LeaseId,
     /// Returned messages, each with its last lease and the ordering key that it blocks. Used to accept late acks.
+    /// A message that was in flight behind another of its key has no entry, because its ack could overtake that one.
     last_leases: BTreeMap<Position, (LeaseId, Option<KeyHash>)>,
     key_queues: KeyQueues,
     sessions: Sessions,
@@ -323,8 +343,8 @@ impl Dispatcher {
         state: &SubscriptionState,
         first_lease: LeaseId,
     ) -> Self {
-        let key_queues = key_queues_of(state, &rules, bounds);
         let mut dispatcher = Self {
+            key_queues: key_queues_of(state, &rules, bounds),
             subscription,
             generation: state.generation(),
             rules,
@@ -338,13 +358,13 @@ impl Dispatcher {
             read: BTreeMap::new(),
             settled: state.lanes().clone(),
             retries: state.retries().clone(),
+            suspects: crashes::suspects_of(state),
             ready: ReadyQueue::default(),
             schedule: state.retries().iter().map(|(position, retry)| (retry.due_ms, *position)).collect(),
             given_up: GivenUp::default(),
             leases: Leases::from(first_lease),
             first_own_lease: LeaseId(0),
             last_leases: BTreeMap::new(),
-            key_queues,
             sessions: Sessions::default(),
             pending: Pending::default(),
             proposed: None,
@@ -404,6 +424,8 @@ impl Dispatcher {
             kept_leases: self.leases.kept_count(),
             scheduled: self.schedule.len(),
             ready: self.ready.len(),
+            waiting_for_key: self.key_queues.waiting(),
+            oldest_delivery_ms: self.leases.iter().next().map(|(_, lease)| lease.delivered_ms),
             sessions: self.sessions.len(),
             breaker: self.breaker.as_ref().map_or(BreakerState::None, |breaker| breaker.state(&self.leases)),
             reached_limit: self.reached_limit(),

@@ -93,7 +93,10 @@ impl DispatchLoop {
     fn handle_acks(&mut self, ack_action: &AckAction, pending_acks: Vec<PendingAck>) {
         let now_ms = self.clock.now_ms();
         if let AckAction::Nack(
-            Return::Failed { error, .. } | Return::DeadLetter { error } | Return::Postponed { error, .. },
+            Return::Failed { error, .. }
+            | Return::Unanswered { error, .. }
+            | Return::DeadLetter { error }
+            | Return::Postponed { error, .. },
         )
         | AckAction::JudgeStep { error, .. } = ack_action
         {

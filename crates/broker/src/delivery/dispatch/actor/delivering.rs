@@ -242,10 +242,11 @@ impl DispatchLoop {
 
     /// Completes a delivery with its ack id and its message.
     fn with_record(&self, delivery: Delivery, record: Record) -> dispatch::Delivery {
-        let Delivery { lease, position, attempt, error, key_order, .. } = delivery;
+        let Delivery { lease, position, attempt, error, run_alone, attempts_left, key_order, .. } = delivery;
         let ack_id = self.ack_id(lease, position);
         spans::deliver(&self.partition.topic, self.filtering.subscription(), &ack_id, attempt, &record);
-        dispatch::Delivery { ack_id, attempt, last_error: error, key_order, record, memory: Default::default() }
+        let memory = Default::default();
+        dispatch::Delivery { ack_id, attempt, last_error: error, run_alone, attempts_left, key_order, record, memory }
     }
 }
 

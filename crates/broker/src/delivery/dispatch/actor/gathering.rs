@@ -25,8 +25,6 @@ const SUSPENSION: u32 = 32;
 /// Batches acks: a settlement waits for more up to twice as long as the previous settlement took.
 #[derive(Default)]
 pub(super) struct AckBatching {
-    /// Settlements of an ordered subscription never wait: the next message of each key would wait with them.
-    is_ordered: bool,
     proposed_at: Option<Instant>,
     wait_limit: Duration,
     /// The end of the current wait, and the number of acks when it began.
@@ -36,10 +34,6 @@ pub(super) struct AckBatching {
 }
 
 impl AckBatching {
-    pub(super) fn new(is_ordered: bool) -> Self {
-        Self { is_ordered, ..Self::default() }
-    }
-
     /// Decides whether the next settlement waits, given the acks that it has and the messages still in flight.
     pub(super) fn holds(&mut self, now: Instant, acks: usize, in_flight: usize) -> bool {
         let expects_more = self.suspended_for == 0 && BURST.contains(&acks) && in_flight >= BURST.start;
@@ -62,7 +56,7 @@ impl AckBatching {
     }
 
     pub(super) fn proposed(&mut self, now: Instant) {
-        self.proposed_at = (!self.is_ordered).then_some(now);
+        self.proposed_at = Some(now);
     }
 
     pub(super) fn committed(&mut self, now: Instant) {
@@ -109,14 +103,10 @@ mod tests {
     }
 
     #[test]
-    fn ack_batching_does_not_delay_single_acks_first_acks_or_ordered_subscriptions() {
+    fn ack_batching_does_not_delay_single_acks_or_first_acks() {
         let (mut ack_batching, now) = after(3 * MS);
         assert!(!ack_batching.holds(now, 1, 1_000));
         assert!(!AckBatching::default().holds(now, 10, 100));
-        let mut ordered = AckBatching::new(true);
-        ordered.proposed(now);
-        ordered.committed(now + 3 * MS);
-        assert!(!ordered.holds(now + 3 * MS, 10, 100));
     }
 
     #[test]

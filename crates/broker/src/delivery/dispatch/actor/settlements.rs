@@ -12,9 +12,9 @@ impl DispatchLoop {
     /// Proposes the pending settlement, unless another is being proposed or more acknowledgements are about to arrive.
     pub(super) fn settle(&mut self) {
         let now = Instant::now();
-        let in_flight = self.dispatcher.gauges().in_flight;
-        if self.proposed.is_some() || self.note_filter() || self.ack_batching.holds(now, self.waiters.len(), in_flight)
-        {
+        // A settlement that unblocks an ordering key awaits no more acks: the key's next message would wait with it.
+        let awaited = if self.dispatcher.has_pending_keys() { 0 } else { self.dispatcher.gauges().in_flight };
+        if self.proposed.is_some() || self.note_filter() || self.ack_batching.holds(now, self.waiters.len(), awaited) {
             return;
         }
         let all = self.settle_all_at.is_some_and(|at| at <= now);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_consensus::RaftGroup;
 use quorate_model::partition::Payload;
 use quorate_model::partition::commit::{Decision, MessageLocation, Request};
-use quorate_model::{Executed, Offset, PartitionId, TopicName};
+use quorate_model::{AckId, Executed, Offset, PartitionId, TopicName};
 use quorate_proto::internal::{CommitRequest, CommitResponse, Placed};
 
 use self::committer::{Answer, Entry};
@@ -28,11 +28,13 @@ pub(crate) use self::committer::Commits;
 const REPEAT_POLL: Duration = Duration::from_millis(10);
 
 impl Transactions {
-    /// Commits a request at the leader of its primary partition, locally or by one hop.
+    /// Commits a request at the leader of its primary partition, locally or by one hop. `ordered_acks` are the
+    /// deliveries that it acknowledges, if their subscription is ordered.
     pub(crate) async fn commit(
         self: &Arc<Self>,
         primary: &Partition,
         request: Request,
+        ordered_acks: &[AckId],
         routing: Routing,
         deadline: Deadline,
     ) -> Result<CommitResponse, ApiError> {
@@ -42,12 +44,21 @@ impl Transactions {
         let spans = Spans::commit(&primary.topic, primary.id, request.batches());
         let committed = self.cluster.ask_leader(primary, routing, deadline, Executed::Maybe, |leader| async {
             match leader {
-                Leader::Local(group) => self.commit_here(&group, Arc::clone(&request), deadline).await,
+                Leader::Local(group) => self.commit_here(&group, Arc::clone(&request), ordered_acks, deadline).await,
                 Leader::Remote(leader, mut client) => {
-                    let mut request =
-                        tonic::Request::new(CommitRequest { group_id: primary.group.get(), request: request.encode() });
+                    let mut request = tonic::Request::new(CommitRequest {
+                        group_id: primary.group.get(),
+                        request: request.encode(),
+                        ordered_ack_ids: ordered_acks.iter().map(AckId::to_string).collect(),
+                    });
                     request.set_timeout(deadline.remaining());
-                    let response = client.commit(request).await;
+                    let response = tokio::select! {
+                        biased;
+                        response = client.commit(request) => response,
+                        _ = self.cluster.router.abandoned(primary.group, leader) => {
+                            Err(tonic::Status::unavailable("another node has become the leader"))
+                        }
+                    };
                     response.map(tonic::Response::into_inner).map_err(|status| ApiError::lost(leader.node, &status))
                 }
             }
@@ -61,8 +72,13 @@ impl Transactions {
         self: &Arc<Self>,
         group: &RaftGroup,
         request: Arc<Request>,
+        ordered_acks: &[AckId],
         deadline: Deadline,
     ) -> Result<CommitResponse, ApiError> {
+        if !ordered_acks.is_empty() {
+            let checked = deadline.limit(Box::pin(self.check_key_order(group, ordered_acks))).await;
+            checked.map_err(|_| ApiError::unanswered(Executed::No))??;
+        }
         let answered = deadline.limit(committer::submit(self, group, Arc::clone(&request))).await;
         let answer = answered.map_err(|_| ApiError::unanswered(Executed::Maybe))??;
         // Use only half the time, so that the response arrives in time even through another node or to a busy client.

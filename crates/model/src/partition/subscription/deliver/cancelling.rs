@@ -1,7 +1,7 @@
 //! Cancels messages, and reports the parts of a message's state that aren't replicated yet (docs/design/delivery.md).
 
 use super::pending::Outcome;
-use super::{Dispatcher, KeyHash, Position, WaiterId};
+use super::{ConsumerId, Dispatcher, KeyHash, LeaseId, Position, WaiterId};
 use crate::partition::OffsetSet;
 
 /// The state of one message, as only the dispatcher knows it.
@@ -9,6 +9,12 @@ use crate::partition::OffsetSet;
 pub struct Inspection {
     /// The attempt number and the delivery time, if the message is in flight.
     pub in_flight: Option<(u32, u64)>,
+    /// The consumer that has the message in flight, if this leader has delivered it.
+    pub consumer: Option<ConsumerId>,
+    /// The lease under which [`Dispatcher::acknowledge`] would accept the message now.
+    pub ackable_lease: Option<LeaseId>,
+    /// Whether an earlier leader has issued `ackable_lease`.
+    pub is_lease_transferred: bool,
     /// Whether the message is in flight, but its subscriber hasn't started it and would return it on a recall.
     pub is_prefetched: bool,
     /// The number of the message's failed attempts. The last attempt may not be committed yet.
@@ -23,7 +29,12 @@ impl Dispatcher {
     /// Returns the dispatcher's view of one message.
     pub fn inspect(&self, position: Position) -> Inspection {
         let mut uncommitted = self.proposed.iter().chain([&self.pending.on_commit]);
+        let lease = self.leases.at(position);
+        let ackable_lease = lease.or_else(|| self.last_leases.get(&position).map(|(last, _)| *last));
         Inspection {
+            consumer: lease.and_then(|lease| self.leases.get(lease)?.consumer),
+            ackable_lease,
+            is_lease_transferred: ackable_lease.is_some_and(|lease| self.is_transferred(lease)),
             in_flight: self.delivery_of(position),
             is_prefetched: self.is_recallable_and_unstarted(position),
             failed_attempts: self.retries.get(&position).map_or(0, |retry| retry.attempts),

@@ -83,7 +83,7 @@ impl Dispatcher {
         is_deleted: impl Fn(Offset) -> bool,
     ) -> Vec<Delivery> {
         self.round += 1;
-        self.sessions.begin_round(now_ms, self.rules.ordered);
+        self.sessions.begin_round(now_ms);
         self.make_due(now_ms);
         self.compare_consumers(now_ms);
 
@@ -194,7 +194,7 @@ impl Dispatcher {
     ) -> Option<Delivery> {
         match (self.pick_session(next.key, session, now_ms), next.key) {
             (Some(receiver), _) if credits.spend(receiver, next.meta.bytes) => {
-                self.sessions.advance(receiver);
+                self.sessions.advance(receiver, self.rules.ordered && next.key.is_some());
                 return Some(self.deliver(receiver, position, next, now_ms));
             }
             (Some(receiver), None) => {
@@ -292,8 +292,7 @@ impl Dispatcher {
     /// Settles an expired message without delivering it.
     fn settle_expired(&mut self, position: Position) {
         self.retries.remove(&position);
-        self.last_leases.remove(&position);
-        self.failed_at.remove(&position);
+        self.forget_deliveries(position);
         let Position { lane, place } = position;
         self.settled.entry(lane).or_default().insert(place..place.next());
         self.pending.settle(lane, place..place.next());
@@ -354,7 +353,9 @@ impl Dispatcher {
             key_order = if self.key_queues.is_free(key) { KeyOrder::First } else { KeyOrder::Next };
             self.key_queues.mark_outstanding(key, position, Some((session, self.round)));
         }
-        Delivery { session, lease, position, attempt, error, bytes: meta.bytes, key_order }
+        let run_alone = self.runs_alone(position);
+        let attempts_left = self.rules.max_attempts.map(|most| most.saturating_sub(attempt));
+        Delivery { session, lease, position, attempt, error, run_alone, attempts_left, bytes: meta.bytes, key_order }
     }
 
     /// Moves due retries to the ready queue, or to their key's queue if the key is busy. A retry with a key waits until

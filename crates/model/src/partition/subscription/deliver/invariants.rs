@@ -15,6 +15,7 @@ impl Dispatcher {
         self.key_queues.check_invariants()?;
 
         require("only unsettled messages avoid a consumer", self.failed_at.keys().all(|it| !self.is_settled(*it)))?;
+        require("only retries are suspects", self.suspects.iter().all(|position| self.has_retry(*position)))?;
         require("no ready message is in flight", self.ready.positions().all(|it| self.leases.at(it).is_none()))?;
 
         let on_commit = &self.pending.on_commit;

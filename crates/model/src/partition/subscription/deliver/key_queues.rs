@@ -41,6 +41,11 @@ impl KeyQueues {
         Self { limits, queues: BTreeMap::new(), waiting: 0, needs_refill: BTreeSet::new() }
     }
 
+    /// The number of queued messages, over all keys.
+    pub(super) fn waiting(&self) -> usize {
+        self.waiting
+    }
+
     /// Whether the key has no outstanding, queued or overflowed messages.
     pub(super) fn is_unknown(&self, key: KeyHash) -> bool {
         !self.queues.contains_key(&key)

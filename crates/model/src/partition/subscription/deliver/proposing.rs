@@ -54,6 +54,11 @@ impl Dispatcher {
         !self.pending.is_empty()
     }
 
+    /// Whether the next settlement unblocks an ordering key.
+    pub fn has_pending_keys(&self) -> bool {
+        self.rules.ordered && !self.pending.on_commit.freed.is_empty()
+    }
+
     /// Consumes the dispatcher, and returns the requests that were still waiting for a commit.
     pub fn unanswered(self) -> impl Iterator<Item = WaiterId> {
         let proposed = self.proposed.into_iter().flat_map(|on_commit| on_commit.answers);

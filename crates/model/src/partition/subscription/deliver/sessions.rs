@@ -204,22 +204,22 @@ impl Sessions {
         self.sessions.range(behind).chain(self.sessions.range(..=self.last)).map(|(session, _)| *session)
     }
 
-    /// Advances the round robin to the next session, and sets the messages per turn by the slowest session. An ordered
-    /// subscription gets one per turn: later messages follow their key, so a longer turn could claim all keys.
-    pub(super) fn begin_round(&mut self, now_ms: u64, is_ordered: bool) {
+    /// Advances the round robin to the next session, and sets the messages per turn by the slowest session.
+    pub(super) fn begin_round(&mut self, now_ms: u64) {
         let longest = self.sessions.values_mut().map(|deliveries| {
             let of_pulls = deliveries.consumer.and_then(|consumer| self.pull_paces.get_mut(&consumer));
             of_pulls.unwrap_or(&mut deliveries.pace).longest_turn(now_ms)
         });
-        self.turn = if is_ordered { 1 } else { longest.min().unwrap_or(1) };
+        self.turn = longest.min().unwrap_or(1);
         self.turn_left = 0;
     }
 
-    /// Counts a message towards the receiving session's round-robin turn.
-    pub(super) fn advance(&mut self, session: SessionId) {
+    /// Counts a message towards the receiving session's round-robin turn. A message that keeps the order of its key
+    /// ends the turn: the key's later messages follow it, so a longer turn could claim all keys.
+    pub(super) fn advance(&mut self, session: SessionId, keeps_key_order: bool) {
         let left = if session == self.last && self.turn_left > 0 { self.turn_left } else { self.turn };
         self.last = session;
-        self.turn_left = left.saturating_sub(1);
+        self.turn_left = if keeps_key_order { 0 } else { left.saturating_sub(1) };
     }
 
     /// Counts the ack of a lease towards the speed of its consumer.

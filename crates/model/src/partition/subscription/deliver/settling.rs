@@ -14,8 +14,9 @@ use crate::sabotage::{Bug, is_planted};
 
 impl Dispatcher {
     /// Acknowledges a message. `lease` is `None` if another dispatcher delivered it. A late ack for a returned message
-    /// is accepted until the message is redelivered, and never after. So [`Outcome::LeaseLost`] is final, even if an
-    /// earlier copy of the request is still in transit.
+    /// is accepted until the message is redelivered, and never after. It is refused if an earlier message of its
+    /// ordering key was unfinished when the lease ended. So [`Outcome::LeaseLost`] is final, even if an earlier copy of
+    /// the request is still in transit.
     pub fn acknowledge(&mut self, lease: Option<LeaseId>, position: Position, waiter: WaiterId) {
         if self.is_settled(position) {
             return self.answer_after_commit(waiter, Outcome::AlreadySettled);
@@ -78,7 +79,7 @@ impl Dispatcher {
     /// Handles an expired lease whose ack is deferred. The client no longer extends it, so this renews it while earlier
     /// messages of its key are in flight, and then applies the ack.
     fn review_deferred(&mut self, lease: LeaseId, now_ms: u64) {
-        if self.leases_of_key(lease).first().is_some_and(|first| *first < lease) {
+        if self.is_behind(lease) {
             self.leases.extend(lease, now_ms.saturating_add(self.rules.ack_deadline_ms.max(1)));
         } else {
             self.acknowledge_lease(lease);
@@ -117,8 +118,7 @@ impl Dispatcher {
     }
 
     fn settle_message(&mut self, position: Position, key: Option<KeyHash>) {
-        self.last_leases.remove(&position);
-        self.failed_at.remove(&position);
+        self.forget_deliveries(position);
         self.given_up.remove(position);
         self.retries.remove(&position);
         let Position { lane, place } = position;
@@ -142,10 +142,7 @@ impl Dispatcher {
         }
         match lease.filter(|lease| self.holds(*lease, position)) {
             Some(lease) => {
-                let behind = if is_planted(Bug::OrderBrokenByNack) { Vec::new() } else { self.behind(lease) };
                 self.return_message(lease, self.nacked_as(lease, returned), now_ms, chance);
-                // Rejects late acks for the key's later messages, which would settle them before the nacked one.
-                behind.iter().for_each(|position| _ = self.last_leases.remove(position));
                 self.answer_after_commit(waiter, Outcome::Done);
             }
             None => self.answer(waiter, Outcome::LeaseLost),
@@ -181,27 +178,15 @@ impl Dispatcher {
             if is_attempt && is_sdk {
                 self.spare_last_attempt(lease);
             }
-            let returned =
-                if is_attempt { Return::Failed { pause_ms: Some(0), error: String::new() } } else { Return::Untouched };
+            let returned = if is_attempt {
+                Return::Unanswered { pause_ms: Some(0), error: String::new() }
+            } else {
+                Return::Untouched
+            };
             self.return_message(lease, returned, now_ms, 0);
             self.rules.max_attempts = limit;
         }
         attempts
-    }
-
-    /// Gives a message one more attempt if its subscriber has crashed during the last one, because another message that
-    /// ran at the same time may have caused the crash. It does so by raising the subscription's limit of attempts by
-    /// one; the caller restores the limit afterwards.
-    ///
-    /// This also clears the message's error text, because the SDKs run a redelivery without an error text while no
-    /// other message runs. A crash during such a redelivery is the message's own fault, and earns no further attempt.
-    fn spare_last_attempt(&mut self, lease: LeaseId) {
-        let is_last = |held: &&Lease| self.rules.max_attempts.is_some_and(|most| held.attempt >= most);
-        let Some(&Lease { position, attempt, .. }) = self.leases.get(lease).filter(is_last) else { return };
-        let error = self.retries.get_mut(&position).map(|retry| std::mem::take(&mut retry.error));
-        if attempt == 1 || error.is_some_and(|error| !error.is_empty()) {
-            self.rules.max_attempts = Some(attempt.saturating_add(1));
-        }
     }
 
     /// Removes a session, but leaves its messages in flight until their leases expire.
@@ -246,10 +231,9 @@ impl Dispatcher {
 
     /// Drops all state of a message that was removed or settled elsewhere, and unblocks its key.
     pub(super) fn forget_message(&mut self, position: Position) {
-        let lease = self.leases.at(position).and_then(|lease| self.revoke_lease(lease));
+        let lease = self.leases.at(position).and_then(|lease| self.end_lease(lease));
         let ready = self.ready.remove(position);
-        self.last_leases.remove(&position);
-        self.failed_at.remove(&position);
+        self.forget_deliveries(position);
         self.given_up.remove(position);
         let retry = self.retries.remove(&position);
         if let Some(retry) = &retry {
@@ -277,7 +261,7 @@ impl Dispatcher {
             let has_begun = |held: &Lease| !held.is_prefetched && self.sessions.has_begun(held.session, lease);
             let has_begun = self.leases.get(lease).is_none_or(has_begun) && !self.is_untaken(lease);
             let returned =
-                if has_begun { Return::Failed { pause_ms: None, error: String::new() } } else { Return::Untouched };
+                if has_begun { Return::Unanswered { pause_ms: None, error: String::new() } } else { Return::Untouched };
             self.return_message(lease, returned, now_ms, chance());
             attempts += u64::from(has_begun);
         }
@@ -316,11 +300,27 @@ impl Dispatcher {
         Some(held)
     }
 
-    /// Ends a lease, and remembers it for an acknowledgement that arrives late.
+    /// Ends a lease, and remembers it for an ack that arrives late, unless an earlier message of its ordering key is in
+    /// flight. That one may still be redelivered, and would then run after this one.
     fn revoke_lease(&mut self, lease: LeaseId) -> Option<Lease> {
+        let is_behind = self.is_behind(lease);
         let held = self.end_lease(lease)?;
-        self.last_leases.insert(held.position, (lease, held.key.filter(|_| self.rules.ordered)));
+        if !is_behind {
+            self.last_leases.insert(held.position, (lease, held.key.filter(|_| self.rules.ordered)));
+        }
         Some(held)
+    }
+
+    /// Whether an earlier delivery of this lease's ordering key is in flight.
+    fn is_behind(&self, lease: LeaseId) -> bool {
+        self.leases_of_key(lease).first().is_some_and(|first| *first < lease)
+    }
+
+    /// Drops what the dispatcher remembers about the past deliveries of a finished message.
+    pub(super) fn forget_deliveries(&mut self, position: Position) {
+        self.last_leases.remove(&position);
+        self.failed_at.remove(&position);
+        self.suspects.remove(&position);
     }
 
     /// Removes a message that isn't in flight from all queues. It keeps blocking its key.
@@ -347,8 +347,9 @@ impl Dispatcher {
         }
 
         let is_judged = held.verdict.is_some() || matches!(returned, Return::Postponed { .. });
+        let is_suspect = matches!(returned, Return::Unanswered { .. });
         let (pause_ms, error, is_final) = match returned {
-            Return::Failed { pause_ms, error } => (pause_ms, error, false),
+            Return::Failed { pause_ms, error } | Return::Unanswered { pause_ms, error } => (pause_ms, error, false),
             Return::Postponed { pause_ms, error } => (Some(pause_ms), error, false),
             Return::DeadLetter { error } => (None, error, self.rules.max_attempts.is_some()),
             Return::Untouched => return self.release(position, meta, key),
@@ -388,6 +389,17 @@ impl Dispatcher {
         let error = if self.retries.len() < self.bounds.errors { error } else { String::new() };
         let MessageMeta { bytes, expires_ms } = meta;
         let retry = Retry { attempts, due_ms, first_delivered_ms, bytes, expires_ms, key, error };
+        self.add_retry(position, retry, is_suspect);
+    }
+
+    /// Records a failed attempt. The next one is scheduled once that is committed.
+    fn add_retry(&mut self, position: Position, retry: Retry, is_suspect: bool) {
+        if is_suspect {
+            self.suspects.insert(position);
+        } else {
+            self.suspects.remove(&position);
+        }
+        let key = retry.key;
         self.retries.insert(position, retry.clone());
         self.pending.retries.push((position, retry));
         self.pending.on_commit.scheduled.push(position);
@@ -408,8 +420,7 @@ impl Dispatcher {
         debug_assert!(self.can_dead_letter(), "the dead-letter outbox is full");
         self.dead_letter_numbers_left -= 1;
         self.pending.on_commit.dead_letters += 1;
-        self.last_leases.remove(&position);
-        self.failed_at.remove(&position);
+        self.forget_deliveries(position);
         let Position { lane, place } = position;
         self.settled.entry(lane).or_default().insert(place..place.next());
         // Settles the message explicitly, in case retention removes it before the dead letter is recorded.
@@ -418,19 +429,12 @@ impl Dispatcher {
         self.pending.on_commit.freed.extend(key.map(|key| (key, position)));
     }
 
-    /// The in-flight messages of the same ordering key that were delivered after this lease. Empty if the subscription
-    /// is unordered.
-    fn behind(&self, lease: LeaseId) -> Vec<Position> {
-        let key = self.leases.get(lease).and_then(|held| held.key).filter(|_| self.rules.ordered);
-        let out = key.map(|key| self.key_queues.outstanding(key)).unwrap_or_default();
-        out.into_iter().filter(|out| self.leases.at(*out).is_some_and(|behind| behind > lease)).collect()
-    }
-
     /// Recalls and requeues the key's later deliveries, from any priority lane, so that they don't overtake this one.
+    /// Their late acks are refused for the same reason.
     fn recall_later_deliveries(&mut self, key: KeyHash, lease: LeaseId) {
         for out in self.key_queues.outstanding(key) {
             let behind = self.leases.at(out).filter(|behind| *behind > lease);
-            let Some(held) = behind.and_then(|behind| self.revoke_lease(behind)) else { continue };
+            let Some(held) = behind.and_then(|behind| self.end_lease(behind)) else { continue };
             if out.place < self.read_upto(out.lane) {
                 self.key_queues.clear_outstanding(key, out);
                 self.key_queues.enqueue(key, out, held.meta);

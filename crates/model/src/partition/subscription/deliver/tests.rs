@@ -71,6 +71,84 @@ fn an_ordered_ack_waits_for_earlier_messages_and_is_dropped_if_they_time_out() {
     }
 }
 
+/// Returns a dispatcher that has delivered `count` messages of one ordering key to one session of an SDK.
+fn with_deliveries(count: u64, max_attempts: Option<u32>) -> (Dispatcher, Vec<Delivery>) {
+    let rules = DeliverySettings { ack_deadline_ms: 1_000, retry: RetryPolicy::Immediate, ordered: true, max_attempts };
+    let state = SubscriptionState::new(Offset::ZERO);
+    let mut dispatcher = Dispatcher::new(SubscriptionId::new(1), rules, DispatchLimits::among(1), &state, LeaseId(1));
+    let place = |at| LanePosition::at(Offset::new(at));
+    let candidate = |at| Candidate { place: place(at), meta: MessageMeta::default(), key: KeyHash::of(b"k") };
+    dispatcher.offer(Lane::LOG, place(0)..place(count), &Vec::from_iter((0..count).map(candidate)));
+    let deliveries = deliver_again(&mut dispatcher, 0);
+    (dispatcher, deliveries)
+}
+
+/// Commits the pending changes, and delivers to a session whose application takes everything at once.
+fn deliver_again(dispatcher: &mut Dispatcher, now_ms: u64) -> Vec<Delivery> {
+    dispatcher.settlement(true);
+    dispatcher.confirmed();
+    dispatcher.join_prefetching(SessionId(1));
+    dispatcher.identify(SessionId(1), ConsumerId(1), false);
+    let deliveries = dispatcher.take(now_ms, &mut UnlimitedCredit, |_| false);
+    deliveries.iter().for_each(|delivery| dispatcher.begin(SessionId(1), delivery.lease));
+    deliveries
+}
+
+#[test]
+fn a_late_ack_is_refused_if_an_earlier_message_of_its_key_was_unfinished() {
+    for cause in ["expiry", "lost session", "expiry of the later lease"] {
+        let (mut dispatcher, out) = with_deliveries(2, None);
+        if cause == "expiry of the later lease" {
+            dispatcher.extend(Some(out[0].lease), out[0].position, 5_000, WaiterId(0));
+            dispatcher.answers();
+        }
+        if cause == "lost session" {
+            dispatcher.leave(SessionId(1), true, 1_000);
+        } else {
+            dispatcher.expire(1_000, || 0);
+        }
+
+        dispatcher.acknowledge(Some(out[1].lease), out[1].position, WaiterId(1));
+        assert_eq!(dispatcher.answers(), [Answer { waiter: WaiterId(1), outcome: Outcome::LeaseLost }], "{cause}");
+        dispatcher.acknowledge(Some(out[0].lease), out[0].position, WaiterId(2));
+        let again = Vec::from_iter(deliver_again(&mut dispatcher, 1_000).iter().map(|delivery| delivery.position));
+        assert_eq!(again, [out[1].position], "{cause}: the ack of the key's first message counts");
+    }
+}
+
+#[test]
+fn a_retry_runs_alone_only_after_an_attempt_without_an_answer() {
+    let (mut dispatcher, out) = with_deliveries(1, Some(5));
+    let mut last = out[0].clone();
+    let mut seen = vec![(last.run_alone, last.attempts_left)];
+    for nack in [Some(""), Some("declined"), None, Some("")] {
+        match nack {
+            Some(error) => {
+                let failed = Return::Failed { pause_ms: None, error: error.to_owned() };
+                dispatcher.nack(Some(last.lease), last.position, failed, 0, 0, WaiterId(0));
+            }
+            None => _ = dispatcher.leave(SessionId(1), true, 0),
+        }
+        last = deliver_again(&mut dispatcher, 0).remove(0);
+        seen.push((last.run_alone, last.attempts_left));
+    }
+    assert_eq!(seen, [(false, Some(4)), (false, Some(3)), (false, Some(2)), (true, Some(1)), (false, Some(0))]);
+}
+
+#[test]
+fn a_crash_in_the_only_attempt_earns_one_more_that_runs_alone() {
+    for (max_attempts, expected) in [(Some(1), (true, Some(0))), (None, (false, None))] {
+        let (mut dispatcher, _) = with_deliveries(1, max_attempts);
+        dispatcher.leave(SessionId(1), true, 0);
+        let again = deliver_again(&mut dispatcher, 0).remove(0);
+        assert_eq!((again.run_alone, again.attempts_left), expected);
+
+        dispatcher.leave(SessionId(1), true, 0);
+        let dead_letters = dispatcher.settlement(true).map(|settlement| settlement.dead.len());
+        assert_eq!(dead_letters, Some(usize::from(max_attempts.is_some())));
+    }
+}
+
 #[test]
 fn a_message_that_expires_before_it_is_sent_is_taken_back_and_does_not_delay_the_next() {
     for ordered in [false, true] {
@@ -154,6 +232,8 @@ struct Queue {
     handling_us: Vec<u64>,
     published: u64,
     now_ms: u64,
+    /// Whether each message has an ordering key of its own.
+    has_keys: bool,
 }
 
 impl Queue {
@@ -167,7 +247,7 @@ impl Queue {
         };
         let state = SubscriptionState::new(Offset::ZERO);
         let dispatcher = Dispatcher::new(SubscriptionId::new(1), rules, DispatchLimits::among(1), &state, LeaseId(1));
-        let mut queue = Self { dispatcher, handling_us: Vec::new(), published: 0, now_ms: 0 };
+        let mut queue = Self { dispatcher, handling_us: Vec::new(), published: 0, now_ms: 0, has_keys: false };
         handling_us.iter().for_each(|handling_us| queue.join(*handling_us));
         (0..100).for_each(|_| _ = queue.shares(30, batch));
         queue
@@ -186,7 +266,8 @@ impl Queue {
         let offsets = self.published..self.published + batch;
         self.published = offsets.end;
         self.now_ms += pause_ms;
-        let candidates: Vec<_> = offsets.clone().map(|at| Candidate { place: place(at), meta, key: None }).collect();
+        let candidate = |at| Candidate { place: place(at), meta, key: self.has_keys.then_some(KeyHash(at)) };
+        let candidates: Vec<_> = offsets.clone().map(candidate).collect();
         self.dispatcher.offer(Lane::LOG, place(offsets.start)..place(offsets.end), &candidates);
         let mut shares = vec![0; self.handling_us.len()];
         for delivery in self.dispatcher.take(self.now_ms, &mut UnlimitedCredit, |_| false) {
@@ -211,10 +292,15 @@ fn a_subscriber_gets_at_most_20_ms_of_work_per_round_robin_turn() {
 }
 
 #[test]
-fn an_ordered_subscription_delivers_one_message_per_turn() {
+fn in_an_ordered_subscription_only_a_message_with_a_key_ends_a_turn_or_hurries_a_settlement() {
     let mut queue = Queue::busy(&[10; 4], 100);
     queue.dispatcher.set_settings(DeliverySettings { ordered: true, ..queue.dispatcher.rules.clone() });
+    assert_eq!(queue.shares(30, 100), [0, 0, 0, 100]);
+    assert!(!queue.dispatcher.has_pending_keys());
+
+    queue.has_keys = true;
     assert_eq!(queue.shares(30, 100), [25; 4]);
+    assert!(queue.dispatcher.has_pending_keys());
 }
 
 #[test]

@@ -19,7 +19,7 @@ use crate::session::Session;
 const COMMIT_WAIT: Duration = Duration::from_secs(5);
 
 /// The last error of a record that its member has released.
-pub(super) const RELEASED: &str = "released";
+const RELEASED: &str = "released";
 
 /// The last error of a record that its member has rejected.
 const REJECTED: &str = "rejected";

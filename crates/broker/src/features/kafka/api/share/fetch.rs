@@ -22,7 +22,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use self::plan::{FetchWait, PAUSE, Selection};
 use super::ShareRequest;
-use super::acknowledge::RELEASED;
 use super::sessions::return_records;
 use crate::access::quotas::Meters;
 use crate::delivery::consumers::attach::Attachments;
@@ -107,15 +106,6 @@ struct AttachedConsumer {
     attachments: Vec<Attachments>,
 }
 
-impl Source {
-    /// Whether a delivery of this subscription has so few attempts left that it must be the only record in its
-    /// response. See [`plan::goes_alone`].
-    fn goes_alone(&self, delivery: &Delivery) -> bool {
-        let max_attempts = self.subscription.dead_letter.as_ref().map(|policy| policy.max_attempts);
-        plan::goes_alone(delivery.attempt, delivery.last_error == RELEASED, max_attempts)
-    }
-}
-
 impl Session {
     /// The shortest ack deadline among the subscriptions of a session's group.
     #[must_use]
@@ -156,7 +146,7 @@ impl Session {
                 self.collect_shared(request, &sources, limits, interrupted, &mut fetched).await;
             let delivered_at = Instant::now();
 
-            let sent = if is_interrupted { 0 } else { select(request, &sources, &mut deliveries, bytes_max).await };
+            let sent = if is_interrupted { 0 } else { select(request, &mut deliveries, bytes_max).await };
             let mut unsent = Vec::from_iter(deliveries.drain(sent..).map(|delivery| delivery.ack_id));
             let is_held_back = !is_interrupted && sent == 0 && !unsent.is_empty();
             unsent.extend(self.read_shared(request, &sources, deliveries, delivered_at, &mut fetched).await);
@@ -343,7 +333,7 @@ impl Session {
                         ack_id: delivery.ack_id,
                         until,
                         sent: delivered_at,
-                        is_alone: source.goes_alone(delivery),
+                        is_alone: goes_alone(delivery),
                     });
                     share.add(delivery);
                     sent.push(delivery);
@@ -372,12 +362,14 @@ impl FetchedShare {
     }
 }
 
+fn goes_alone(delivery: &Delivery) -> bool {
+    plan::goes_alone(delivery.attempt, delivery.run_alone, delivery.attempts_left)
+}
+
 /// Moves the deliveries to send to the front, and returns their number. If a delivery has to go alone, only that
 /// delivery is sent, and only once the member holds no other recent record.
-async fn select(request: &ShareRequest, sources: &Sources, deliveries: &mut [Delivery], bytes_max: usize) -> usize {
-    let alone = plan::next_alone(
-        deliveries.iter().map(|it| sources[&it.ack_id.partition.topic].goes_alone(it).then_some(it.attempt)),
-    );
+async fn select(request: &ShareRequest, deliveries: &mut [Delivery], bytes_max: usize) -> usize {
+    let alone = plan::next_alone(deliveries.iter().map(|delivery| goes_alone(delivery).then_some(delivery.attempt)));
     let selection = {
         let mut state = request.session.state.lock();
         state.expects_alone = alone.is_some();

@@ -142,7 +142,7 @@ impl Session {
 }
 
 fn failed() -> Return {
-    Return::Failed { pause_ms: Some(0), error: SESSION_ENDED.to_owned() }
+    Return::Unanswered { pause_ms: Some(0), error: SESSION_ENDED.to_owned() }
 }
 
 /// Returns records for redelivery. If that fails, they return at their ack deadlines.

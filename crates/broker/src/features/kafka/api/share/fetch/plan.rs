@@ -81,11 +81,14 @@ impl FetchWait {
 /// Whether a delivery is sent without any other, so that a record that crashes its consumer can't use up the attempts
 /// of its neighbours.
 ///
-/// A first attempt never goes alone. Otherwise a record's last attempt does. So does the attempt before the last,
-/// unless a member has released the record itself (`was_released`), which shows that the member didn't crash.
-pub(super) fn goes_alone(attempt: u32, was_released: bool, max_attempts: Option<u32>) -> bool {
-    let ahead = u32::from(!was_released);
-    attempt > 1 && max_attempts.is_some_and(|limit| attempt.saturating_add(ahead) >= limit)
+/// A first attempt never goes alone. Otherwise a record's last attempt does. So does the attempt before the last, if
+/// the dispatcher suspects a crash (`run_alone`). Earlier attempts don't, because each would cost a fetch of its own.
+pub(super) fn goes_alone(attempt: u32, run_alone: bool, attempts_left: Option<u32>) -> bool {
+    match attempts_left {
+        Some(0) => attempt > 1,
+        Some(1) => run_alone,
+        Some(_) | None => false,
+    }
 }
 
 /// Returns the index of the delivery that goes alone next, which is the first with the lowest attempt. The iterator has
@@ -154,9 +157,9 @@ mod tests {
 
     #[test]
     fn record_is_sent_without_others_at_its_last_attempt_and_after_a_possible_crash_at_the_one_before() {
-        assert_eq!([3, 4, 5].map(|attempt| goes_alone(attempt, true, Some(5))), [false, false, true]);
-        assert_eq!([3, 4, 5].map(|attempt| goes_alone(attempt, false, Some(5))), [false, true, true]);
-        assert!(!goes_alone(1, false, Some(1)), "a first attempt never goes alone");
+        assert_eq!([3, 4, 5].map(|attempt| goes_alone(attempt, false, Some(5 - attempt))), [false, false, true]);
+        assert_eq!([3, 4, 5].map(|attempt| goes_alone(attempt, true, Some(5 - attempt))), [false, true, true]);
+        assert!(!goes_alone(1, false, Some(0)), "a first attempt never goes alone");
         assert!(!goes_alone(u32::MAX, false, None), "without a limit, no attempt is the last");
     }
 
