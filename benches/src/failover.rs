@@ -1,13 +1,16 @@
-//! Measures how long publishing stalls when a node is killed, frozen, brought back, or restarted gracefully.
+//! Measures how long publishing and consuming stall when a node is killed, frozen, brought back, or restarted gracefully.
 //!
 //! `harness failover` is its counterpart for correctness: it uses one partition, can also isolate a node, and checks
 //! the history.
 //!
-//! Every partition has a fixed-rate publisher, with one message per batch. A partition's *gap* is the longest time
-//! between two consecutive acknowledgements around the event, so it is at least the publish interval. *Recovered* is
-//! the time from the event to the first acknowledgement of a message that was due after it.
+//! Every partition has a fixed-rate publisher, with one message per batch. Two consumers get every message: the SDK's
+//! subscriber, and a plain gRPC stream at a node that the event spares. For each of these three clients, a partition's
+//! *gap* is the longest time between two consecutive acknowledgements or deliveries around the event, so it is at least
+//! the publish interval. *Recovered* is the time from the event to the first one for a message that was due after it.
 
+mod consumers;
 mod publishers;
+mod timelines;
 
 use crate::cluster::{Cluster, build_of, wait_for_leaders};
 use crate::failure::Failure;
@@ -15,13 +18,21 @@ use crate::figures::{largest, markdown, median, percentile};
 use clap::Args;
 use nix::sys::signal::Signal;
 use publishers::Publishers;
-use quorate_client::{Client, TopicSpec};
+use quorate_client::{Client, SubscriptionSpec, TopicSpec};
 use serde_json::{Value, json};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+use timelines::Timelines;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 const TOPIC: &str = "bench-failover";
+const DIRECT_SUBSCRIPTION: &str = "bench-failover-direct";
+const FORWARDED_SUBSCRIPTION: &str = "bench-failover-forwarded";
+
+/// The names of the measured clients.
+const CLIENTS: [&str; 3] = ["publisher", "subscriber", "forwarded stream"];
 
 /// Interval between checks whether all partitions have recovered.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -71,10 +82,11 @@ enum Kind {
     Restart,
 }
 
-/// An event's effect on the affected partitions, in milliseconds per partition.
+/// An event's effect on one client in the affected partitions, in milliseconds per partition.
 #[derive(Debug)]
 struct Event {
     kind: Kind,
+    client: &'static str,
     node: u64,
     gaps: Vec<f64>,
     recovered: Vec<f64>,
@@ -98,8 +110,15 @@ impl Failover {
             println!("{}; {} partitions × 3, {} messages/s to each\n", build_of(quorate)?, self.partitions, self.rate);
         }
 
-        let publishers = Publishers::start(&client, TOPIC, self.partitions, self.rate).await?;
-        let run = Run { options: self, cluster, client, publishers };
+        let clients = CLIENTS.map(|name| Arc::new(Timelines::new(name, self.partitions)));
+        let [acks, direct, _] = clients.clone();
+        for name in [DIRECT_SUBSCRIPTION, FORWARDED_SUBSCRIPTION] {
+            client.subscriptions().create(SubscriptionSpec::named(name, TOPIC)).await?;
+        }
+        let subscriber = cluster.client()?.subscriber(DIRECT_SUBSCRIPTION).build().await?;
+        let _subscriber = spawn_consumer(consumers::subscribe(subscriber, direct));
+        let publishers = Publishers::start(&client, TOPIC, self.partitions, self.rate, acks).await?;
+        let mut run = Run { options: self, cluster, client, clients, forwarded: JoinSet::new() };
         let mut events = Vec::new();
         for turn in 0..self.kills {
             run.kill(turn, &mut events).await?;
@@ -110,16 +129,15 @@ impl Failover {
         for turn in 0..self.restarts {
             run.restart(turn, &mut events).await?;
         }
-        let errors = run.publishers.stop().await;
+        let errors = publishers.stop().await;
 
         if self.json {
             events.iter().for_each(|event| println!("{}", event.json()));
-            Kind::ALL.into_iter().filter_map(|kind| summary(kind, &events)).for_each(|row| println!("{}", row.json()));
+            summaries(&events).for_each(|row| println!("{}", row.json()));
         } else {
             let rows: Vec<Vec<String>> = events.iter().map(Event::cells).collect();
             println!("{}", markdown(&Event::HEADER, &rows));
-            let rows: Vec<Vec<String>> =
-                Kind::ALL.into_iter().filter_map(|kind| summary(kind, &events)).map(|row| row.cells()).collect();
+            let rows: Vec<Vec<String>> = summaries(&events).map(|row| row.cells()).collect();
             println!("{}", markdown(&Summary::HEADER, &rows));
             println!("messages without an acknowledgement: {}", errors.unwrap_or_else(|| "none".to_owned()));
         }
@@ -132,20 +150,34 @@ struct Run<'a> {
     options: &'a Failover,
     cluster: Cluster,
     client: Client,
-    publishers: Publishers,
+    /// The timelines of the [`CLIENTS`].
+    clients: [Arc<Timelines>; 3],
+    /// The forwarded stream. It moves to another node before each event.
+    forwarded: JoinSet<()>,
+}
+
+/// Runs a consumer until the result is dropped.
+fn spawn_consumer(consumer: impl Future<Output = Result<(), Failure>> + Send + 'static) -> JoinSet<()> {
+    let mut task = JoinSet::new();
+    task.spawn(async {
+        if let Err(error) = consumer.await {
+            eprintln!("a consumer has stopped: {error}");
+        }
+    });
+    task
 }
 
 impl Run<'_> {
-    async fn kill(&self, turn: u32, events: &mut Vec<Event>) -> Result<(), Failure> {
+    async fn kill(&mut self, turn: u32, events: &mut Vec<Event>) -> Result<(), Failure> {
         let (node, pid) = self.next_victim(turn).await?;
         let led = self.led_by(node).await?;
         let kill = || self.cluster.signal(pid, Signal::SIGKILL);
-        events.push(self.event(Kind::Kill, node, &led, Duration::ZERO, kill).await?);
-        events.push(self.event(Kind::Return, node, &self.all(), Duration::ZERO, || self.bring_back(node)).await?);
+        events.extend(self.event(Kind::Kill, node, &led, Duration::ZERO, kill).await?);
+        events.extend(self.event(Kind::Return, node, &self.all(), Duration::ZERO, || self.bring_back(node)).await?);
         Ok(())
     }
 
-    async fn pause(&self, turn: u32, events: &mut Vec<Event>) -> Result<(), Failure> {
+    async fn pause(&mut self, turn: u32, events: &mut Vec<Event>) -> Result<(), Failure> {
         let (node, pid) = self.next_victim(turn).await?;
         let led = self.led_by(node).await?;
         let frozen = Duration::from_secs(self.options.pause_seconds);
@@ -154,21 +186,25 @@ impl Run<'_> {
         let thaw = || self.cluster.signal(pid, Signal::SIGCONT);
         // Thaws the node even after an error, because a frozen process cannot stop gracefully.
         let resumed = self.event(Kind::Resume, node, &self.all(), Duration::ZERO, thaw).await;
-        events.extend([paused?, resumed?]);
+        events.extend(paused?.into_iter().chain(resumed?));
         Ok(())
     }
 
-    async fn restart(&self, turn: u32, events: &mut Vec<Event>) -> Result<(), Failure> {
+    async fn restart(&mut self, turn: u32, events: &mut Vec<Event>) -> Result<(), Failure> {
         let (node, _) = self.next_victim(turn).await?;
-        events.push(self.event(Kind::Restart, node, &self.all(), Duration::ZERO, || self.bring_back(node)).await?);
+        events.extend(self.event(Kind::Restart, node, &self.all(), Duration::ZERO, || self.bring_back(node)).await?);
         Ok(())
     }
 
-    /// Waits for a healthy, settled cluster, and returns the id and pid of the next node.
-    async fn next_victim(&self, turn: u32) -> Result<(u64, i32), Failure> {
+    /// Waits for a healthy, settled cluster, and returns the id and pid of the next node. The forwarded stream moves
+    /// to the node after that one.
+    async fn next_victim(&mut self, turn: u32) -> Result<(u64, i32), Failure> {
         self.cluster.wait_healthy()?;
-        sleep(SETTLE_TIME).await;
         let nodes = self.cluster.nodes();
+        let address = nodes[(turn as usize + 1) % nodes.len()].client.clone();
+        let [.., forwarded] = self.clients.clone();
+        self.forwarded = spawn_consumer(consumers::forward(address, FORWARDED_SUBSCRIPTION, forwarded));
+        sleep(SETTLE_TIME).await;
         let node = nodes[turn as usize % nodes.len()].id;
         let pid = self.cluster.pid(node)?.ok_or_else(|| Failure::new(format!("node {node} has ended by itself")))?;
         Ok((node, pid))
@@ -199,48 +235,47 @@ impl Run<'_> {
         concerned: &[usize],
         at_least: Duration,
         act: impl FnOnce() -> Result<(), Failure>,
-    ) -> Result<Event, Failure> {
-        self.publishers.forget();
-        // Every gap needs an acknowledgement before the event as its start.
-        self.wait_for_acks_since(Instant::now(), kind, node).await?;
+    ) -> Result<Vec<Event>, Failure> {
+        self.clients.iter().for_each(|client| client.forget());
+        // Every gap needs an arrival before the event as its start.
+        self.wait_for_arrivals_since(Instant::now(), kind, node).await?;
         let begun = Instant::now();
         act()?;
-        self.wait_for_acks_since(Instant::now(), kind, node).await?;
+        self.wait_for_arrivals_since(Instant::now(), kind, node).await?;
         sleep(MEASURE_AFTER_RECOVERY.max(at_least.saturating_sub(begun.elapsed()))).await;
-        let seen = self.publishers.seen_since(begun);
+
         let ms = |time: Duration| (time.as_secs_f64() * 10_000.0).round() / 10.0;
-        let of = |partitions: &mut dyn Iterator<Item = usize>| -> Vec<f64> {
-            partitions.map(|partition| ms(seen[partition].gap)).collect()
-        };
-        let event = Event {
-            kind,
-            node,
-            gaps: of(&mut concerned.iter().copied()),
-            recovered: concerned.iter().map(|partition| ms(seen[*partition].recovered)).collect(),
-            others: largest(&of(&mut (0..seen.len()).filter(|partition| !concerned.contains(partition)))),
-        };
-        eprintln!("{}", event.line());
-        Ok(event)
+        let mut events = Vec::new();
+        for client in &self.clients {
+            let seen = client.seen_since(begun);
+            let others = (0..seen.len()).filter(|partition| !concerned.contains(partition));
+            let event = Event {
+                kind,
+                client: client.client,
+                node,
+                gaps: concerned.iter().map(|partition| ms(seen[*partition].gap)).collect(),
+                recovered: concerned.iter().map(|partition| ms(seen[*partition].recovered)).collect(),
+                others: largest(&Vec::from_iter(others.map(|partition| ms(seen[partition].gap)))),
+            };
+            eprintln!("{}", event.line());
+            events.push(event);
+        }
+        Ok(events)
     }
 
-    async fn wait_for_acks_since(&self, moment: Instant, kind: Kind, node: u64) -> Result<(), Failure> {
+    async fn wait_for_arrivals_since(&self, moment: Instant, kind: Kind, node: u64) -> Result<(), Failure> {
         let timeout = Duration::from_secs(self.options.patience);
-        loop {
-            let silent = self.publishers.silent_since(moment);
-            if silent.is_empty() {
-                return Ok(());
+        for client in &self.clients {
+            while let Some(partition) = client.silent_since(moment).first() {
+                if moment.elapsed() > timeout {
+                    let client = client.client;
+                    let silence = format!("the {client} has got nothing from partition {partition} for {timeout:?}");
+                    return Err(Failure::new(format!("{} of node {node}: {silence}", kind.name())));
+                }
+                sleep(POLL_INTERVAL).await;
             }
-            if moment.elapsed() > timeout {
-                let count = silent.len();
-                let what = format!(
-                    "{} of node {node}: {count} partitions, such as {}, have acknowledged nothing for {timeout:?}",
-                    kind.name(),
-                    silent[0]
-                );
-                return Err(Failure::new(what));
-            }
-            sleep(POLL_INTERVAL).await;
         }
+        Ok(())
     }
 }
 
@@ -259,8 +294,9 @@ impl Kind {
 }
 
 impl Event {
-    const HEADER: [&'static str; 8] = [
+    const HEADER: [&'static str; 9] = [
         "event",
+        "client",
         "node",
         "partitions",
         "gap median ms",
@@ -273,22 +309,25 @@ impl Event {
     fn cells(&self) -> Vec<String> {
         let figures =
             [median(&self.gaps), largest(&self.gaps), median(&self.recovered), largest(&self.recovered), self.others];
-        let counts = [self.kind.name().to_owned(), self.node.to_string(), self.gaps.len().to_string()];
+        let counts =
+            [self.kind.name().to_owned(), self.client.to_owned(), self.node.to_string(), self.gaps.len().to_string()];
         counts.into_iter().chain(figures.map(|ms| format!("{ms:.0}"))).collect()
     }
 
     fn line(&self) -> String {
         let kind = self.kind.name();
         let node = self.node;
-        let concerned = self.gaps.len();
+        let client = self.client;
+        let count = self.gaps.len();
         let median = median(&self.gaps);
         let max = largest(&self.gaps);
-        format!("{kind} of node {node}: gap over {concerned} partitions median {median:.0} ms, max {max:.0} ms")
+        format!("{kind} of node {node}, {client}: gap over {count} partitions median {median:.0} ms, max {max:.0} ms")
     }
 
     fn json(&self) -> Value {
         json!({
-            "bench": "failover", "event": self.kind.name(), "node_id": self.node, "partitions": self.gaps.len(),
+            "bench": "failover", "event": self.kind.name(), "client": self.client,
+            "node_id": self.node, "partitions": self.gaps.len(),
             "gap_ms": {"median": median(&self.gaps), "max": largest(&self.gaps)},
             "recovered_ms": {"median": median(&self.recovered), "max": largest(&self.recovered)},
             "others_gap_ms_max": self.others,
@@ -296,19 +335,26 @@ impl Event {
     }
 }
 
-/// The results of all events of one kind.
+/// The results of all events of one kind, for one client.
 struct Summary {
     kind: Kind,
+    client: &'static str,
     events: usize,
     medians: Vec<f64>,
     maxima: Vec<f64>,
     recovered: Vec<f64>,
 }
 
-fn summary(kind: Kind, events: &[Event]) -> Option<Summary> {
-    let of_kind: Vec<&Event> = events.iter().filter(|event| event.kind == kind && !event.gaps.is_empty()).collect();
+fn summaries(events: &[Event]) -> impl Iterator<Item = Summary> {
+    Kind::ALL.into_iter().flat_map(move |kind| CLIENTS.map(|client| summary(kind, client, events))).flatten()
+}
+
+fn summary(kind: Kind, client: &'static str, events: &[Event]) -> Option<Summary> {
+    let counts = |event: &&Event| event.kind == kind && event.client == client && !event.gaps.is_empty();
+    let of_kind: Vec<&Event> = events.iter().filter(counts).collect();
     (!of_kind.is_empty()).then(|| Summary {
         kind,
+        client,
         events: of_kind.len(),
         medians: of_kind.iter().map(|event| median(&event.gaps)).collect(),
         maxima: of_kind.iter().map(|event| largest(&event.gaps)).collect(),
@@ -317,8 +363,9 @@ fn summary(kind: Kind, events: &[Event]) -> Option<Summary> {
 }
 
 impl Summary {
-    const HEADER: [&'static str; 5] = [
+    const HEADER: [&'static str; 6] = [
         "over events",
+        "client",
         "events",
         "median gap p50 / p99 / max ms",
         "max gap p50 / p99 / max ms",
@@ -327,7 +374,7 @@ impl Summary {
 
     fn cells(&self) -> Vec<String> {
         let three = |figures: &[f64]| three(figures).map(|ms| format!("{ms:.0}")).join(" / ");
-        let counts = [self.kind.name().to_owned(), self.events.to_string()];
+        let counts = [self.kind.name().to_owned(), self.client.to_owned(), self.events.to_string()];
         counts.into_iter().chain([three(&self.medians), three(&self.maxima), three(&self.recovered)]).collect()
     }
 
@@ -337,7 +384,7 @@ impl Summary {
             json!({"p50": p50, "p99": p99, "max": max})
         };
         json!({
-            "bench": "failover", "summary": self.kind.name(), "events": self.events,
+            "bench": "failover", "summary": self.kind.name(), "client": self.client, "events": self.events,
             "median_gap_ms": row(&self.medians), "max_gap_ms": row(&self.maxima), "recovered_ms": row(&self.recovered),
         })
     }

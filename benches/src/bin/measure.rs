@@ -41,7 +41,7 @@ enum Measurement {
     Compaction(Compaction),
     /// Run the same loads alternately on an older version and this one, or on an open and a closed cluster
     Compare(Compare),
-    /// How long publishing stops when nodes die, freeze, or are restarted
+    /// How long publishing and consuming stop when nodes die, freeze, or are restarted
     Failover(Failover),
     /// CPU and memory of an idle cluster
     Idle(Idle),

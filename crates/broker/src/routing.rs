@@ -1,5 +1,6 @@
 //! Routes requests to leaders: the cluster map, known leaders, connections to other nodes, and the node's budgets.
 
+mod abandoning;
 pub(crate) mod batch_parts;
 pub(crate) mod caller_limits;
 pub(crate) mod cluster;

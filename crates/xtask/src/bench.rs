@@ -32,7 +32,7 @@ enum Measurement {
     Sweep(Rest),
     /// Compare an older version with this one, or an open cluster with a closed one
     Compare(Compare),
-    /// How long publishing stops when nodes are killed, frozen, restarted
+    /// How long publishing and consuming stop when nodes are killed, frozen, restarted
     Failover(Rest),
     /// The share of publishes and retries that succeed while nodes are killed
     Availability(Rest),

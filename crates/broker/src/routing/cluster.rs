@@ -1,12 +1,12 @@
 //! [`Cluster`]: what this node knows of the cluster, and how it reaches leaders.
 
 use std::collections::BTreeSet;
-use std::future::Future;
+use std::future::{Future, pending};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, Either, join_all};
 use quorate_consensus::{Admission, Env, RaftGroup};
 use quorate_model::{
     ClusterMap, Executed, GroupId, MetaCommand, MetaReply, NodeId, NodeInfo, Reason, Replica, ReplicaId, Reply,
@@ -325,7 +325,7 @@ impl Cluster {
 
     /// Calls `ask` with the partition's leader. With [`Routing::Forward`], it retries during an election, which is safe
     /// because a replica that doesn't lead executes nothing. `unanswered` says whether a request that times out may
-    /// have had an effect.
+    /// have had an effect. If it can't, the request also moves on from a leader that is [abandoned](Router::abandoned).
     pub(crate) async fn ask_leader<T, A: Future<Output = Result<T, ApiError>>>(
         &self,
         partition: &Partition,
@@ -338,7 +338,21 @@ impl Cluster {
         let mut attempt = 0;
         loop {
             let answered = match self.leader(partition, routing, attempt) {
-                Ok(leader) => deadline.limit(ask(leader)).await.map_err(|_| self.unanswered(partition, unanswered))?,
+                Ok(leader) => {
+                    let abandoned = match &leader {
+                        Leader::Remote(known, _) if unanswered == Executed::No => {
+                            Either::Left(self.router.abandoned(partition.group, *known))
+                        }
+                        _ => Either::Right(pending()),
+                    };
+                    tokio::select! {
+                        biased;
+                        answered = deadline.limit(ask(leader)) => {
+                            answered.map_err(|_| self.unanswered(partition, unanswered))?
+                        }
+                        error = abandoned => Err(error),
+                    }
+                }
                 Err(error) => Err(error),
             };
             match answered {

@@ -267,8 +267,8 @@ impl Attachment {
         }
     }
 
-    /// Attaches the session to a dispatch actor on another node, until the actor ends or the session leaves. Whenever
-    /// that node asks for credit, it is lent a part of the session's.
+    /// Attaches the session to a dispatch actor on another node, until the actor ends, the session leaves, or that
+    /// leader is abandoned. Whenever that node asks for credit, it is lent a part of the session's.
     async fn remote(&self, leader: KnownLeader) -> Result<(), ApiError> {
         let client = self.dispatch.cluster.peers.client(leader.node, Traffic::Records);
         let mut client = client.ok_or_else(|| ApiError::no_leader(&self.partition.label()))?;
@@ -290,7 +290,9 @@ impl Attachment {
         let broken = move |status: tonic::Status| ApiError::from_peer(leader.node, &status);
         let _ = requests.send(request(Request::Open(open))).await;
         let opening = client.dispatch(for_decoding(ReceiverStream::new(receiver)));
+        let mut abandoned = self.dispatch.cluster.router.abandoned(self.partition.group, leader);
         let responses = tokio::select! {
+            error = &mut abandoned => return Err(error),
             responses = opening => Decoded::new(responses.map_err(broken)?),
             () = self.leaving.cancelled() => return Ok(()),
         };
@@ -303,9 +305,12 @@ impl Attachment {
             waiting: false,
             reported: None,
         };
-        let ended = remote_stream.run(responses, &self.leaving, &self.keeping).await;
+        let ended = tokio::select! {
+            ended = remote_stream.run(responses, &self.leaving, &self.keeping) => ended.map_err(broken),
+            error = abandoned => Err(error),
+        };
         self.session.window.put(remote_stream.lent);
-        ended.map_err(broken)
+        ended
     }
 }
 

@@ -74,9 +74,10 @@ async fn ask(
     deliveries: &[AckId],
     deadline: Deadline,
 ) -> Result<Vec<AckResult>, ApiError> {
+    // Every action is safe to repeat at the next leader, and the caller reports any error as an unknown outcome.
     dispatch
         .cluster
-        .ask_leader(partition, Routing::Forward, deadline, Executed::Maybe, |leader| async {
+        .ask_leader(partition, Routing::Forward, deadline, Executed::No, |leader| async {
             match leader {
                 Leader::Local(group) => {
                     let (answers, mut answered) = mpsc::unbounded_channel();
@@ -120,12 +121,14 @@ pub(super) fn to_wire(ack_action: &AckAction, deliveries: &[AckId]) -> wire::set
         AckAction::Nack(Return::Postponed { pause_ms, error }) => {
             to_wire(&AckAction::Nack(Return::Failed { pause_ms: Some(*pause_ms), error: error.clone() }), deliveries)
         }
-        AckAction::Nack(Return::Failed { pause_ms, error }) => wire::settle_request::Say::Nack(v1::Nack {
-            ack_ids,
-            pause: pause_ms.and_then(wire_duration),
-            error: error.clone(),
-            ..v1::Nack::default()
-        }),
+        AckAction::Nack(Return::Failed { pause_ms, error } | Return::Unanswered { pause_ms, error }) => {
+            wire::settle_request::Say::Nack(v1::Nack {
+                ack_ids,
+                pause: pause_ms.and_then(wire_duration),
+                error: error.clone(),
+                ..v1::Nack::default()
+            })
+        }
         AckAction::Nack(Return::DeadLetter { error }) => {
             let error = error.clone();
             wire::settle_request::Say::Nack(v1::Nack { ack_ids, error, dead_letter: true, ..v1::Nack::default() })
