@@ -35,9 +35,12 @@ fn every_node_reports_the_full_trace_after_a_failover() {
     let sent = post(address, "topics/orders:send?priority=3&deliver_at=2020-01-01T00:00:00Z", &json!(7));
     let id = sent["message_id"].as_str().unwrap();
     let trace = || cluster.run(&["trace", id, "--search", "10s", "-o", "json"]).ok().object();
-    let pull = || post(address, "subscriptions/billing:pull", &json!({ "max_messages": 1, "wait": "20s" }));
+    let pull = || {
+        post(address, "subscriptions/billing:pull", &json!({ "max_messages": 1, "wait": "20s", "consumer_name": "w" }))
+    };
     let first = pull();
     assert_eq!(summary(&trace(), "billing"), "delivered → in_flight");
+    assert!(cluster.run(&["trace", id]).ok().text().contains(r#"worker "w" at 127.0.0.1 has it"#));
     let nack = json!({ "ack_ids": [first["deliveries"][0]["ack_id"]], "error": "card declined", "pause": "0s" });
     post(address, "subscriptions/billing:nack", &nack);
     assert_eq!(summary(&trace(), "billing"), "delivered returned → retrying");

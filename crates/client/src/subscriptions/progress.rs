@@ -1,6 +1,6 @@
 //! A subscription's position, consumers and circuit breaker in one partition.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use quorate_proto::v1 as pb;
 use quorate_types::forecast::{Accuracy, BacklogForecast};
@@ -25,6 +25,10 @@ pub struct PartitionProgress {
     pub last_error: String,
     /// The id of a message for which the filter fails, and which holds up the later ones.
     pub filter_failed_message: Option<String>,
+    /// For how long the oldest delivery has been in flight; `None` if none is.
+    pub longest_in_flight: Option<Duration>,
+    /// A lower limit for the messages that wait for an earlier message of their ordering key.
+    pub waiting_for_key: u64,
     /// The accuracy of the partition's backlog and its age.
     pub accuracy: Accuracy,
     /// A limit that holds back messages, with its value: `unsettled`, `gaps`, `dead_letters` or `memory`.
@@ -106,6 +110,8 @@ impl PartitionProgress {
             breaker_open_since: time(status.breaker_open_time),
             filter_failed_message: Some(status.filter_failed_message_id.clone()).filter(|id| !id.is_empty()),
             last_error: status.last_error.clone(),
+            longest_in_flight: status.longest_in_flight.and_then(|time| time.try_into().ok()),
+            waiting_for_key: status.waiting_for_key_messages,
             accuracy: match status.accuracy() {
                 pb::Accuracy::Exact => Accuracy::default(),
                 pb::Accuracy::AtLeast => Accuracy::AT_LEAST,

@@ -1,9 +1,14 @@
 //! Causes in applications: backlogs, duplicates and undecided transactions.
 
+use std::time::Duration;
+
 use super::{Facts, Finding, Rule, Subject, SubscriptionFacts};
 use crate::forecast::BacklogForecast;
 use crate::names::{SAGAS_SUFFIX, is_managed_subscription};
 use crate::partition::subscription::deliver::DeliveryLimit;
+
+/// A delivery that is younger than this never counts as running long.
+const LONG_RUNNING_MIN: Duration = Duration::from_secs(1);
 
 /// The finding for a stopped subscription or route. `why` is the subscription's field `stopped` in the API. The finding
 /// belongs to the symptom `backlog`.
@@ -34,7 +39,7 @@ pub(super) fn backlog(facts: &Facts) -> Vec<Finding> {
         } else if it.open_breakers > 0 && !it.is_paused {
             causes.push(open_breaker(it));
         } else if count > 0 && it.oldest.map_or(is_unattended, |age| age >= facts.stuck_after) {
-            let (rule, why, remedy) = why_stuck(it);
+            let (rule, why, remedy) = why_stuck(it, facts.stuck_after);
             let age = it.oldest.map(|age| format!(", up to {} s old", age.as_secs())).unwrap_or_default();
             let sign = it.accuracy.sign();
             let forecast = catching_up(&it.forecast);
@@ -116,9 +121,11 @@ fn at_limit(subscription: &SubscriptionFacts, limit: DeliveryLimit, value: u64) 
 }
 
 /// Returns the rule, the explanation and the remedy of a backlog.
-fn why_stuck(subscription: &SubscriptionFacts) -> (Rule, String, String) {
-    let SubscriptionFacts { name, ordered, backlog, in_flight, failing, subscribers, is_active, .. } = subscription;
+fn why_stuck(subscription: &SubscriptionFacts, stuck_after: Duration) -> (Rule, String, String) {
+    let SubscriptionFacts { name, backlog, in_flight, failing, subscribers, is_active, .. } = subscription;
     let is_idle = *subscribers == 0 && *in_flight == 0;
+    let has_blocked_keys = subscription.waiting_for_key > 0;
+    let runs_long = subscription.longest_in_flight >= (stuck_after / 2).max(LONG_RUNNING_MIN);
 
     // The first cause that applies is reported.
     if subscription.is_paused {
@@ -132,8 +139,10 @@ fn why_stuck(subscription: &SubscriptionFacts) -> (Rule, String, String) {
         (Rule::NoSubscriber, "no subscriber is connected".to_owned(), remedy)
     } else if let Some((limit, value)) = subscription.reached_limit {
         at_limit(subscription, limit, value)
-    } else if *failing > 0 && (*ordered || 2 * failing >= *backlog) {
-        let keys = if *ordered { ", and hold up their ordering keys" } else { "" };
+    } else if runs_long && !subscription.is_push && (has_blocked_keys || undelivered(subscription) == 0) {
+        long_running(subscription)
+    } else if *failing > 0 && (has_blocked_keys || 2 * failing >= *backlog) {
+        let keys = if has_blocked_keys { ", and hold up their ordering keys" } else { "" };
         (Rule::Retrying, format!("messages are being retried ({failing}){keys}"), end_retries(subscription))
     } else if subscription.is_throttled {
         let remedy = "find the quota with `quorate access quota ls`, and raise it";
@@ -151,10 +160,42 @@ fn why_stuck(subscription: &SubscriptionFacts) -> (Rule, String, String) {
         let remedy = "add workers, or pull more messages at a time";
         (Rule::SlowSubscribers, "its workers pull too slowly, or have just stopped".to_owned(), remedy.to_owned())
     } else {
-        let why = format!("its subscribers ({subscribers}) have {in_flight} in flight and take no more");
-        let remedy = "add subscribers, raise their credit (prefetch), or look for a handler that hangs";
-        (Rule::SlowSubscribers, why, remedy.to_owned())
+        slow_subscribers(subscription)
     }
+}
+
+/// The number of due messages that are neither in flight nor wait for a retry.
+fn undelivered(SubscriptionFacts { backlog, scheduled, in_flight, delayed, .. }: &SubscriptionFacts) -> u64 {
+    backlog.saturating_sub(scheduled + in_flight + delayed)
+}
+
+fn long_running(subscription: &SubscriptionFacts) -> (Rule, String, String) {
+    let SubscriptionFacts { name, in_flight, longest_in_flight, waiting_for_key, .. } = subscription;
+    let seconds = longest_in_flight.as_secs();
+    let keys = if *waiting_for_key > 0 { ", and later messages wait for their ordering keys" } else { "" };
+    let why = format!("a worker has had a message for {seconds} s ({in_flight} in flight){keys}");
+    let remedy = format!(
+        "nothing, if the handler is meant to take that long. Otherwise find the message with `quorate message ls \
+         --subscription {name} --state running`, and restart the worker that `quorate trace ID` names"
+    );
+    (Rule::LongRunning, why, remedy)
+}
+
+/// Returns the rule, the explanation and the remedy for connected subscribers that don't keep up.
+fn slow_subscribers(subscription: &SubscriptionFacts) -> (Rule, String, String) {
+    let SubscriptionFacts { subscribers, in_flight, waiting_for_key, .. } = subscription;
+    let (rest, remedy) = if undelivered(subscription) == 0 {
+        (", and no other message is ready", "raise the workers' concurrency; if some are idle, lower their prefetch")
+    } else if *waiting_for_key > 0 {
+        (
+            ", and other messages wait for their ordering keys",
+            "add workers if all are busy; otherwise make the handler faster, or use more ordering keys",
+        )
+    } else {
+        (" and take no more", "add workers, raise their concurrency, or look for a handler that hangs")
+    };
+    let why = format!("its subscribers ({subscribers}) have {in_flight} in flight{rest}");
+    (Rule::SlowSubscribers, why, remedy.to_owned())
 }
 
 pub(super) fn duplicates(facts: &Facts) -> Vec<Finding> {

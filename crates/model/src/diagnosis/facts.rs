@@ -121,14 +121,16 @@ pub struct SubscriptionFacts {
     pub name: String,
     /// The name of its topic.
     pub topic: String,
-    /// Whether messages with the same ordering key are delivered one after another.
-    pub ordered: bool,
     /// The number of unsettled messages.
     pub backlog: u64,
     /// The number of unsettled messages that wait for their delivery time.
     pub scheduled: u64,
     /// The number of messages in flight.
     pub in_flight: u64,
+    /// For how long the oldest delivery has been in flight. It is zero if none is.
+    pub longest_in_flight: Duration,
+    /// A lower limit for the messages that wait for an earlier message of their ordering key.
+    pub waiting_for_key: u64,
     /// The number of messages that wait for their next attempt.
     pub delayed: u64,
     /// The number of unsettled messages with at least one failed attempt.

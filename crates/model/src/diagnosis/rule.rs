@@ -121,6 +121,8 @@ rules! {
     MemoryLimit = "memory_limit", Warning, Some("QuorateDeliveryLimitReached");
     /// A push endpoint doesn't keep up.
     SlowEndpoint = "slow_endpoint", Warning, Some("QuorateBacklog");
+    /// An old backlog waits only for handlers that run long.
+    LongRunning = "long_running", Warning, Some("QuorateBacklog");
     /// Subscribers don't keep up.
     SlowSubscribers = "slow_subscribers", Warning, Some("QuorateBacklog");
     /// A filter fails for a message, which holds up the later ones.

@@ -35,6 +35,22 @@ fn a_backlog_is_explained_by_what_its_consumers_do() {
 }
 
 #[test]
+fn a_handler_that_runs_long_is_named_if_no_other_message_lacks_a_worker() {
+    let longest_in_flight = Duration::from_secs(45);
+    let running = || SubscriptionFacts { backlog: 1, in_flight: 1, longest_in_flight, subscribers: 1, ..old_backlog() };
+    assert_eq!(backlog(running()), ["long_running"]);
+    assert_eq!(backlog(SubscriptionFacts { failing: 1, ..running() }), ["long_running"], "in its second attempt");
+    assert_eq!(backlog(SubscriptionFacts { backlog: 2, failing: 1, delayed: 1, ..running() }), ["long_running"]);
+    assert_eq!(backlog(SubscriptionFacts { backlog: 9, waiting_for_key: 8, ..running() }), ["long_running"]);
+    assert_eq!(backlog(SubscriptionFacts { backlog: 9, ..running() }), ["slow_subscribers"]);
+
+    let failing = || SubscriptionFacts { failing: 1, longest_in_flight: Duration::ZERO, ..running() };
+    assert_eq!(backlog(failing()), ["retrying"]);
+    assert_eq!(backlog(SubscriptionFacts { backlog: 9, waiting_for_key: 8, ..failing() }), ["retrying"]);
+    assert_eq!(backlog(SubscriptionFacts { backlog: 9, ..failing() }), ["slow_subscribers"], "it blocks no key");
+}
+
+#[test]
 fn busy_processors_are_reported_only_if_both_samples_have_the_processor_time() {
     let sample = |text, seconds| MetricsSample { text, uptime: Duration::from_secs(seconds) };
     let found = |earlier| {

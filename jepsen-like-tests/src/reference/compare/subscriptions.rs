@@ -127,6 +127,9 @@ fn compare_partition(
         consumers: _,
         consumer_count: _,
         has_native_consumers: _,
+        // These depend on the time, and on how far the leader has read ahead.
+        longest_in_flight: _,
+        waiting_for_key_messages: _,
         // Only the present leader remembers the last error.
         last_error: _,
         // Recent losses and forecasts are estimates from recent rates.

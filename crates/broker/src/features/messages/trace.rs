@@ -277,10 +277,16 @@ impl Tracer<'_> {
         let (mut state, mut detail) = replicated_state;
         let dispatch = &self.session.broker.dispatch;
         let group = self.group.id();
-        if let Some((attempt, at_ms)) = dispatch.delivery_of(group, info.id, position).await {
+        if let Some((inspection, consumer)) = dispatch.delivery_of(group, info.id, position).await
+            && let Some((attempt, at_ms)) = inspection.in_flight
+        {
             history.events.push((Some(at_ms), Event::Delivered(attempt)));
             state = "in_flight";
-            detail = "a subscriber has it".to_owned();
+            detail = match consumer {
+                Some(consumer) if inspection.is_prefetched => format!("{consumer} has prefetched it"),
+                Some(consumer) => format!("{consumer} has it"),
+                None => "a worker has it, but has disconnected, or got it from an earlier leader".to_owned(),
+            };
         } else if ["waiting", "retrying"].contains(&state) && dispatch.subscribers(group, info.id) == 0 {
             detail += "; no subscriber is connected";
         }

@@ -266,10 +266,15 @@ fn subscription_facts(subscription: &Subscription) -> SubscriptionFacts {
     SubscriptionFacts {
         name: subscription.name.clone(),
         topic: subscription.topic.clone(),
-        ordered: subscription.ordered,
         backlog: numbers.backlog_messages,
         scheduled: numbers.depths.values().map(|(_, waiting)| waiting).sum(),
         in_flight: numbers.in_flight_messages,
+        longest_in_flight: progress
+            .values()
+            .filter_map(|partition| partition.longest_in_flight)
+            .max()
+            .unwrap_or_default(),
+        waiting_for_key: progress.values().map(|partition| partition.waiting_for_key).sum(),
         delayed: numbers.delayed_messages,
         failing: numbers.attempts.values().sum(),
         oldest: numbers.oldest_unacknowledged_age,

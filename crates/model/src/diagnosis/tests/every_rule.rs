@@ -88,6 +88,10 @@ fn provoke(rule: Rule) -> Option<Facts> {
         Rule::DeadLetterLimit => backlog(|it| it.reached_limit = Some((DeliveryLimit::DeadLetters, 1))),
         Rule::MemoryLimit => backlog(|it| it.reached_limit = Some((DeliveryLimit::Memory, 0))),
         Rule::SlowEndpoint => backlog(|it| it.is_push = true),
+        Rule::LongRunning => backlog(|subscription| {
+            subscription.in_flight = subscription.backlog;
+            subscription.longest_in_flight = OLD;
+        }),
         Rule::SlowSubscribers => backlog(|_| {}),
         Rule::FilterFailed => backlog(|it| it.filter_failed_message = Some(name())),
         Rule::DeadLetters => with(|it| it.dead_letters.insert(name(), 1)),

@@ -117,6 +117,8 @@ fn summary(status: &v1::SubscriptionPartitionStatus) -> v1::SubscriptionSummary 
         backlog_messages: status.backlog_messages,
         oldest_unacknowledged_age: status.oldest_unacknowledged_age,
         in_flight_messages: status.in_flight_messages,
+        longest_in_flight: status.longest_in_flight,
+        waiting_for_key_messages: status.waiting_for_key_messages,
         delayed_messages: status.delayed_messages,
         scheduled_messages: status.depths.iter().map(|depth| depth.waiting).sum(),
         failing_messages: status.attempts.iter().map(|bucket| bucket.messages).sum(),

@@ -179,6 +179,9 @@ fn add(sum: &mut v1::SubscriptionSummary, partition: &v1::SubscriptionSummary) {
     sum.oldest_unacknowledged_age = ages.into_iter().flatten().max_by_key(|age| (age.seconds, age.nanos));
     sum.backlog_messages += partition.backlog_messages;
     sum.in_flight_messages += partition.in_flight_messages;
+    let times = [sum.longest_in_flight, partition.longest_in_flight];
+    sum.longest_in_flight = times.into_iter().flatten().max_by_key(|time| (time.seconds, time.nanos));
+    sum.waiting_for_key_messages += partition.waiting_for_key_messages;
     sum.delayed_messages += partition.delayed_messages;
     sum.scheduled_messages += partition.scheduled_messages;
     sum.failing_messages += partition.failing_messages;
