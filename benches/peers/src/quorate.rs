@@ -121,7 +121,7 @@ impl Quorate {
         workload: &Workload,
         followed: &Followed,
     ) -> Result<JoinSet<()>, Failure> {
-        let spec = SubscriptionSpec { name: name.to_owned(), topic: name.to_owned(), ..SubscriptionSpec::default() };
+        let spec = SubscriptionSpec { ordered: false, ..SubscriptionSpec::named(name, name) };
         self.cluster.client()?.subscriptions().create(spec).await?;
         let mut subscribers = JoinSet::new();
         for _ in 0..workload.connections {

@@ -182,8 +182,8 @@ async fn a_failing_event_blocks_only_its_own_stream_until_the_projection_resumes
     client.projection("first", "sums").replay().await.unwrap();
     run("first", &[1, 2, 3, 11, 12, 13]).await;
 
-    cluster.run(&["subscription", "create", "plain", "--topic", "sums"]).ok();
-    assert!(client.projection("plain", "sums").replay().await.unwrap_err().message().contains("isn't an ordered"));
+    cluster.run(&["subscription", "create", "plain", "--topic", "sums", "--unordered"]).ok();
+    assert!(client.projection("plain", "sums").replay().await.unwrap_err().message().contains("isn't ordered"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

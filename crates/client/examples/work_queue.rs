@@ -21,7 +21,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         SubscriptionSpec { dead_letter_policy: Some(dead_letters), ..SubscriptionSpec::named("workers", "jobs") };
     client.subscriptions().create_if_missing(spec).await?;
 
-    let mut jobs = client.subscriber("workers").outstanding_messages(10).wait_out_outages().build().await?;
+    let mut jobs = client.subscriber("workers").build().await?;
     tokio::select! {
         ended = jobs.run(4, work) => ended?,
         _ = tokio::signal::ctrl_c() => {}

@@ -24,7 +24,7 @@ use crate::consumer_name;
 use crate::error::ClientError;
 use crate::messages::{Messages, Waits};
 use crate::proxy::Proxy;
-use crate::publisher::PublisherBuilder;
+use crate::publisher::{PublishError, PublisherBuilder, PublisherRegistry};
 use crate::reader::ReaderBuilder;
 use crate::requests::{Replier, RequestBuilder};
 use crate::retry::{Deadline, RetrySettings};
@@ -74,6 +74,7 @@ pub struct Client {
     router: Arc<Router>,
     batches: Arc<Batches>,
     pub(crate) waits: Arc<Waits>,
+    pub(crate) publishers: Arc<PublisherRegistry>,
     clock: WallClock,
     pub(crate) consumer_name: Arc<str>,
 }
@@ -227,6 +228,17 @@ impl Client {
     #[must_use]
     pub fn cluster(&self) -> Cluster {
         Cluster::new(self.clone())
+    }
+
+    /// Sends what the client's publishers have buffered, and then [disconnects](Self::disconnect). Call it before the
+    /// process ends, unless you have awaited every receipt. Close subscribers first.
+    ///
+    /// # Errors
+    /// The first failure of a publisher that has lost a message whose receipt wasn't awaited.
+    pub async fn close(&self) -> Result<(), PublishError> {
+        let outcome = self.publishers.close().await;
+        self.disconnect();
+        outcome
     }
 
     pub(crate) fn batches(&self) -> &Arc<Batches> {
@@ -432,7 +444,8 @@ impl ClientBuilder {
         fastrand::shuffle(&mut bootstrap);
         let router = Router::start(bootstrap, links, self.retry, self.startup_timeout, self.spans);
         let waits = Arc::new(Waits::new());
-        Ok(Client { router, batches: Arc::new(Batches::new()), waits, clock, consumer_name: name.into() })
+        let batches = Arc::new(Batches::new());
+        Ok(Client { router, batches, waits, publishers: Arc::default(), clock, consumer_name: name.into() })
     }
 
     /// Makes a proxy to these servers instead of a client. It never sends this builder's API key.

@@ -104,6 +104,15 @@ impl Cluster {
         Ok(router.view())
     }
 
+    /// Waits until a node is reachable. A worker waits out any outage, so call this first to fail without a cluster.
+    ///
+    /// # Errors
+    /// Why no node was reached within the client's deadline.
+    pub async fn reach(&self) -> Result<(), ClientError> {
+        let router = self.client.router();
+        router.any_by(Deadline::after(router.retry().total)).await.map(drop)
+    }
+
     /// Brings the client's map of one topic up to date, so that the next message already follows a change of the topic.
     ///
     /// # Errors

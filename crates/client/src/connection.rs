@@ -8,6 +8,7 @@ mod io;
 mod key;
 mod key_function;
 mod links;
+mod pulse;
 #[cfg(feature = "tls")]
 mod tls;
 

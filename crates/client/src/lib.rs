@@ -113,9 +113,9 @@ pub use archive::Archive;
 pub use blobs::{Blob, BlobReader, Blobs, PublishedBlob};
 #[cfg(feature = "bus")]
 pub use bus::{
-    Bus, BusOptions, BusSettings, EventOptions, HandlerError, HandlerOptions, MessageCall, RawHandler, Saga, SagaCall,
-    SagaFailure, SagaIntervention, SagaQuery, SagaState, SagaStatus, SagaStep, Sagas, ScheduleOptions, ScheduleTarget,
-    SubmitOptions, step,
+    Bus, BusOptions, BusSettings, EventOptions, Handled, HandlerCall, HandlerKind, HandlerOptions, MessageCall,
+    Proceed, RawAttempt, RawHandler, Saga, SagaCall, SagaFailure, SagaIntervention, SagaQuery, SagaState, SagaStatus,
+    SagaStep, Sagas, ScheduleOptions, ScheduleTarget, SubmitOptions, Task, TaskHandle, step,
 };
 pub use call::EncodedCall;
 pub use client::{Client, ClientBuilder};
@@ -156,7 +156,10 @@ pub use store::{Change, Entry, ListOptions, Store, Watch, WatchOptions};
 #[cfg(feature = "json")]
 pub use streams::Aggregate;
 pub use streams::{Expected, Projection, Streams, Version};
-pub use subscriber::{CloseOutcome, Delivery, HandlerSlot, Settled, Subscriber, SubscriberBuilder, SubscriberControl};
+pub use subscriber::{
+    CloseOutcome, Delivery, HandlerAttempt, HandlerError, HandlerSlot, Settled, Subscriber, SubscriberBuilder,
+    SubscriberControl,
+};
 pub use subscriptions::{
     CircuitBreaker, Consumer, ConsumerKind, ConsumerState, DeadLetterPolicy, DeliveryControls, FilterFailure,
     FilterTest, FilterTested, Ownership, PartitionProgress, Push, PushFormat, Redrive, Redriven, Removal,

@@ -8,10 +8,15 @@ use opentelemetry::{Context, KeyValue, global};
 use opentelemetry_sdk::propagation::{BaggagePropagator, TraceContextPropagator};
 use quorate_types::limits::{ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX};
 
-use crate::ReceivedMessage;
+use crate::{HandlerAttempt, ReceivedMessage};
 
 const NAMES: [&str; 2] = ["traceparent", "tracestate"];
 const BAGGAGE: &str = "baggage";
+
+pub(crate) const MESSAGE_ID: &str = "messaging.message.id";
+
+/// OpenTelemetry's `error.type` for an error of an unknown type, such as that of a handler.
+const OTHER_ERROR: &str = "_OTHER";
 
 /// Adds the current span if it is sampled, unless the message already has a trace or too many attributes.
 pub(crate) fn with_trace(mut attributes: Vec<(String, String)>) -> Vec<(String, String)> {
@@ -69,39 +74,51 @@ fn with_baggage(context: Context, baggage: Option<&str>) -> Context {
 pub(crate) fn process_request(name: &str, attributes: &BTreeMap<String, String>) -> Context {
     let value = |name| attributes.get(name).map(String::as_str);
     let parent = value(NAMES[0]).and_then(|_| extract(NAMES.map(|name| value(name).unwrap_or_default())));
-    parent.map_or_else(Context::new, |parent| begin(&with_baggage(parent, value(BAGGAGE)), name, None))
+    parent.map_or_else(Context::new, |parent| begin(&with_baggage(parent, value(BAGGAGE)), name, name))
 }
 
 /// Begins the `process` span of a traced message, with the global tracer.
-pub(crate) fn process(message: &ReceivedMessage) -> Context {
-    let id = || KeyValue::new("messaging.message.id", message.message_id.to_string());
-    message.trace_context().map_or_else(Context::new, |parent| begin(&parent, &message.topic, Some(id())))
+pub(crate) fn process(message: &ReceivedMessage, attempt: &HandlerAttempt) -> Context {
+    let Some(parent) = message.trace_context() else { return Context::new() };
+    let context = begin(&parent, attempt.label().unwrap_or(&message.topic), &message.topic);
+    context.span().set_attributes([
+        KeyValue::new(MESSAGE_ID, message.message_id.to_string()),
+        KeyValue::new("messaging.destination.subscription.name", attempt.subscription().to_owned()),
+        KeyValue::new("messaging.quorate.delivery_attempt", i64::from(attempt.number)),
+    ]);
+    context
 }
 
 /// Begins the `process` span of an attempt of a traced saga.
 #[cfg(feature = "bus")]
 pub(crate) fn process_step(topic: &str, trace: [&str; 2]) -> Context {
-    extract(trace).map_or_else(Context::new, |parent| begin(&parent, topic, None))
+    extract(trace).map_or_else(Context::new, |parent| begin(&parent, topic, topic))
 }
 
-fn begin(parent: &Context, topic: &str, id: Option<KeyValue>) -> Context {
-    start(parent, "process", SpanKind::Consumer, topic, id)
+fn begin(parent: &Context, name: &str, destination: &str) -> Context {
+    start(parent, "process", SpanKind::Consumer, name, destination)
 }
 
 /// Begins a child of the current span.
-pub(crate) fn child(operation: &'static str, kind: SpanKind, destination: &str) -> Context {
-    start(&Context::current(), operation, kind, destination, None)
+pub(crate) fn child(operation: &'static str, kind: SpanKind, name: &str, destination: &str) -> Context {
+    start(&Context::current(), operation, kind, name, destination)
 }
 
-fn start(parent: &Context, operation: &'static str, kind: SpanKind, topic: &str, id: Option<KeyValue>) -> Context {
+fn start(parent: &Context, operation: &'static str, kind: SpanKind, name: &str, destination: &str) -> Context {
     let attributes = [
         KeyValue::new("messaging.system", "quorate"),
         KeyValue::new("messaging.operation.name", operation),
-        KeyValue::new("messaging.destination.name", topic.to_owned()),
+        KeyValue::new("messaging.operation.type", operation),
+        KeyValue::new("messaging.destination.name", destination.to_owned()),
     ];
     let tracer = global::tracer("quorate");
-    let span = tracer.span_builder(format!("{operation} {topic}")).with_kind(kind);
-    parent.with_span(span.with_attributes(attributes.into_iter().chain(id)).start_with_context(&tracer, parent))
+    let span = tracer.span_builder(format!("{operation} {name}")).with_kind(kind);
+    parent.with_span(span.with_attributes(attributes).start_with_context(&tracer, parent))
+}
+
+pub(crate) fn fail(context: &Context, error_type: &str, text: String) {
+    context.span().set_attribute(KeyValue::new("error.type", error_type.to_owned()));
+    context.span().set_status(Status::error(text));
 }
 
 /// Runs a handler within its span, which ends with the handler's outcome.
@@ -109,8 +126,5 @@ pub(crate) async fn within<T, E: AsRef<str>>(
     context: Context,
     handled: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    handled
-        .with_context(context.clone())
-        .await
-        .inspect_err(|why| context.span().set_status(Status::error(why.as_ref().to_owned())))
+    handled.with_context(context.clone()).await.inspect_err(|why| fail(&context, OTHER_ERROR, why.as_ref().to_owned()))
 }

@@ -14,6 +14,7 @@ mod key_gate;
 mod lane;
 mod outcome;
 mod partitioner;
+mod registry;
 mod settings;
 mod status;
 mod stream;
@@ -21,6 +22,7 @@ mod timed;
 mod worker;
 
 pub use outcome::{PublishError, Published, Receipt, Totals};
+pub(crate) use registry::PublisherRegistry;
 pub use settings::PublisherBuilder;
 
 use std::sync::Arc;
@@ -34,7 +36,7 @@ use self::settings::Settings;
 use self::status::PublisherStatus;
 use self::timed::Claim;
 use self::worker::{Request, Ticket, Worker};
-use crate::client::WallClock;
+use crate::client::{Client, WallClock};
 use crate::error::ClientError;
 use crate::message::Message;
 use crate::routing::{Router, TopicRef, TopicView};
@@ -48,6 +50,7 @@ const MESSAGE_OVERHEAD_BYTES: usize = 128;
 /// created: build a new publisher then.
 ///
 /// When the last clone is dropped, what was accepted is still sent, in the background and within its deadline.
+/// [`Client::close`] waits for that.
 #[derive(Debug, Clone)]
 pub struct Publisher(Arc<Shared>);
 
@@ -67,13 +70,9 @@ struct Shared {
 }
 
 impl Publisher {
-    fn start(
-        router: Arc<Router>,
-        clock: WallClock,
-        topic: TopicRef,
-        view: &TopicView,
-        settings: Settings,
-    ) -> Result<Self, ClientError> {
+    fn start(client: &Client, topic: TopicRef, view: &TopicView, settings: Settings) -> Result<Self, ClientError> {
+        let router = Arc::clone(client.router());
+        let clock = client.wall_clock().clone();
         let partitions = u32::try_from(view.partitions.len()).unwrap_or(u32::MAX);
         if partitions == 0 {
             let message = format!("topic {:?} has no partitions", topic.name);
@@ -87,6 +86,7 @@ impl Publisher {
         let budget = Arc::new(Semaphore::new(settings.buffer_bytes as usize));
         let waiting_callers = Arc::default();
         let shared = Shared { topic, partitions, router, status, settings, clock, requests, budget, waiting_callers };
+        client.publishers.add(&shared);
         Ok(Self(Arc::new(shared)))
     }
 
@@ -138,7 +138,8 @@ impl Publisher {
         }
         let partition = message.partition;
         let id = message.deduplication_id.take();
-        let span = self.0.router.spans.send(self.topic());
+        let named = self.0.settings.span_attribute.and_then(|key| message.attributes.iter().find(|pair| pair.0 == key));
+        let span = self.0.router.spans.send_as(named.map_or(self.topic(), |pair| pair.1.as_str()), self.topic());
         span.inject(&mut message.attributes);
         let record = message.into_record(self.0.clock.now_ms());
         if let Err(error) = self.check(partition, &record) {
@@ -212,6 +213,12 @@ impl Publisher {
     #[must_use]
     pub fn take_failure(&self) -> Option<PublishError> {
         self.0.status.take_failure()
+    }
+
+    /// Whether a message has failed whose receipt wasn't awaited, since the last [`take_failure`](Self::take_failure).
+    #[must_use]
+    pub fn has_unseen_failure(&self) -> bool {
+        self.0.status.has_unseen_failure()
     }
 
     /// Accepts messages with this ordering key again; see [`PublisherBuilder::pause_keys_on_failure`].

@@ -6,7 +6,28 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 #[cfg(feature = "otel")]
-use opentelemetry::trace::{SpanKind, Status, TraceContextExt as _};
+use opentelemetry::trace::{SpanKind, TraceContextExt as _};
+use quorate_types::MessageId;
+
+use crate::{ClientError, PublishError};
+
+/// An error that can end a span.
+pub(crate) trait SpanError: Display {
+    #[cfg_attr(not(feature = "otel"), expect(dead_code))]
+    fn error_type(&self) -> &str;
+}
+
+impl SpanError for ClientError {
+    fn error_type(&self) -> &str {
+        self.reason()
+    }
+}
+
+impl SpanError for PublishError {
+    fn error_type(&self) -> &str {
+        self.reason()
+    }
+}
 
 /// Begins the spans of a client, if it was asked to record them.
 #[derive(Debug, Clone, Copy, Default)]
@@ -25,16 +46,22 @@ pub(crate) struct Span {
 
 impl Spans {
     pub(crate) fn send(self, destination: &str) -> Span {
+        self.send_as(destination, destination)
+    }
+
+    pub(crate) fn send_as(self, name: &str, destination: &str) -> Span {
         Span {
             #[cfg(feature = "otel")]
-            context: self.are_recorded.then(|| crate::otel::child("send", SpanKind::Producer, destination).into()),
+            context: self
+                .are_recorded
+                .then(|| crate::otel::child("send", SpanKind::Producer, name, destination).into()),
         }
     }
 
     pub(crate) fn receive(self, topic: &str) -> Span {
         Span {
             #[cfg(feature = "otel")]
-            context: self.are_recorded.then(|| crate::otel::child("receive", SpanKind::Consumer, topic).into()),
+            context: self.are_recorded.then(|| crate::otel::child("receive", SpanKind::Consumer, topic, topic).into()),
         }
     }
 }
@@ -58,11 +85,18 @@ impl Span {
         }
     }
 
+    pub(crate) fn note_message_id(&self, id: MessageId) {
+        #[cfg(feature = "otel")]
+        if let Some(context) = &self.context {
+            context.span().set_attribute(opentelemetry::KeyValue::new(crate::otel::MESSAGE_ID, id.to_string()));
+        }
+    }
+
     /// Ends the span with an outcome, and returns that.
-    pub(crate) fn end<T, E: Display>(self, outcome: Result<T, E>) -> Result<T, E> {
+    pub(crate) fn end<T, E: SpanError>(self, outcome: Result<T, E>) -> Result<T, E> {
         #[cfg(feature = "otel")]
         if let (Some(context), Err(error)) = (&self.context, &outcome) {
-            context.span().set_status(Status::error(error.to_string()));
+            crate::otel::fail(context, error.error_type(), error.to_string());
         }
         outcome
     }

@@ -7,14 +7,17 @@
 mod ack_ids;
 mod answers;
 mod arrival;
+mod attempt;
 mod batch;
 mod crash_guard;
 mod delivery;
 mod fetch;
+mod handler_error;
 mod in_flight;
 mod key_queues;
 #[cfg(feature = "bus")]
 mod lease_watch;
+mod pace;
 mod prefetch;
 mod run;
 mod running;
@@ -23,8 +26,10 @@ mod stream;
 mod window;
 mod worker;
 
+pub use attempt::HandlerAttempt;
 pub(crate) use delivery::DeliveryHandle;
 pub use delivery::{Delivery, Settled};
+pub use handler_error::HandlerError;
 pub(crate) use in_flight::DeliveryRef;
 #[cfg(feature = "bus")]
 pub(crate) use lease_watch::LeaseWatch;
@@ -45,8 +50,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::answers::received;
+use self::attempt::SubscriberNames;
 use self::crash_guard::CrashGuard;
 use self::in_flight::SubscriberCommand;
+use self::pace::MESSAGES_PER_HANDLER;
 use self::running::Running;
 use self::worker::{Worker, WorkerSettings};
 use crate::client::Client;
@@ -64,14 +71,14 @@ pub struct SubscriberBuilder {
     client: Client,
     subscription: String,
     consumer_name: String,
-    outstanding_messages: u32,
+    label: Option<String>,
+    outstanding_messages: Option<u32>,
     outstanding_bytes: u64,
     extend_for: Duration,
     leader_timeout: Duration,
     handler_timeout: Option<Duration>,
     isolation_timeout: Option<Duration>,
     spare_slots: u32,
-    waits_at_start: bool,
 }
 
 impl SubscriberBuilder {
@@ -80,14 +87,14 @@ impl SubscriberBuilder {
             consumer_name: client.consumer_name.to_string(),
             client,
             subscription,
-            outstanding_messages: 1_000,
+            label: None,
+            outstanding_messages: None,
             outstanding_bytes: 64 << 20,
             extend_for: Duration::from_secs(3_600),
-            leader_timeout: Duration::from_secs(60),
+            leader_timeout: FOREVER,
             handler_timeout: None,
             isolation_timeout: None,
             spare_slots: 0,
-            waits_at_start: false,
         }
     }
 
@@ -98,9 +105,19 @@ impl SubscriberBuilder {
         self
     }
 
-    /// Maximum number of fetched and unsettled messages; at least one per node that leads partitions. Default 1,000.
+    /// Names the handler of [`Subscriber::run`] in logs and spans. By default, logs name the subscription, and spans
+    /// the topic.
+    pub fn label(mut self, label: impl Into<String>) -> Self {
+        self.label = Some(label.into());
+        self
+    }
+
+    /// Sets a fixed limit on the fetched and unsettled messages; at least one per node that leads partitions.
+    ///
+    /// By default, a subscriber prefetches four times its concurrency, or the size of its batches, which leaves the
+    /// backlog to other workers. For fast handlers, that grows to about 100 ms of work, but at most 1,000 messages.
     pub fn outstanding_messages(mut self, messages: u32) -> Self {
-        self.outstanding_messages = messages.max(1);
+        self.outstanding_messages = Some(messages.max(1));
         self
     }
 
@@ -125,15 +142,16 @@ impl SubscriberBuilder {
         self
     }
 
-    /// How long a partition may stay without a reachable leader before the subscriber ends with an error. Default 60 s.
+    /// How long a partition may stay without a reachable leader before the subscriber ends with an error. With a
+    /// limit, [`build`](Self::build) fails like any other call if the cluster is unavailable. By default, both wait out
+    /// any outage, and log warnings.
     pub fn patience(mut self, leader_timeout: Duration) -> Self {
         self.leader_timeout = leader_timeout.min(FOREVER);
         self
     }
 
-    /// Waits for the cluster however long it is unavailable, also in [`build`](Self::build), and logs warnings.
-    pub fn wait_out_outages(mut self) -> Self {
-        self.waits_at_start = true;
+    /// Removes the limit of [`patience`](Self::patience), which restores the default.
+    pub fn wait_out_outages(self) -> Self {
         self.patience(FOREVER)
     }
 
@@ -164,7 +182,7 @@ impl SubscriberBuilder {
     /// Looks the subscription up and starts to fetch, on the current tokio runtime.
     ///
     /// # Errors
-    /// `SUBSCRIPTION_NOT_FOUND`, `INVALID_SETTING`, or why no node could be asked within the client's deadline.
+    /// `SUBSCRIPTION_NOT_FOUND`, `INVALID_SETTING`, or a refusal of the client's credentials.
     pub async fn build(self) -> Result<Subscriber, ClientError> {
         crate::consumer_name::check(&self.consumer_name)?;
         if self.handler_timeout == Some(Duration::ZERO) {
@@ -175,11 +193,12 @@ impl SubscriberBuilder {
             let subscription = self.client.subscriptions().look_up(self.subscription.clone(), true).await?;
             Ok((self.client.resolve(&subscription.topic).await?, subscription))
         };
-        let ((topic, view), subscription) = wait_out(self.waits_at_start, &self.subscription, look_up).await?;
+        let ((topic, view), subscription) =
+            wait_out(self.leader_timeout == FOREVER, &self.subscription, look_up).await?;
 
         let (output, deliveries) = mpsc::unbounded_channel();
         let (sender, commands) = mpsc::unbounded_channel();
-        let crash_guard = CrashGuard::new(self.client.clone(), &subscription, self.isolation_timeout);
+        let names = SubscriberNames { subscription: self.subscription.clone(), label: self.label };
         let settings = WorkerSettings {
             subscription: self.subscription,
             consumer_name: self.consumer_name,
@@ -190,12 +209,10 @@ impl SubscriberBuilder {
             outstanding_bytes: self.outstanding_bytes,
             extend_for: self.handler_timeout.unwrap_or(self.extend_for),
             cancels_handlers: self.handler_timeout.is_some(),
-            attempts_max: Arc::clone(&crash_guard.attempts_max),
             leader_timeout: self.leader_timeout,
         };
         let control = SubscriberControl::new(sender, Arc::default());
-        let running = Arc::new(Running::default());
-        running.spare_slots.store(self.spare_slots as usize, Ordering::Relaxed);
+        let running = Arc::new(Running::new(names, self.spare_slots));
         let worker =
             Worker::new(settings, Arc::clone(self.client.router()), output, control.clone(), Arc::clone(&running));
         tokio::spawn(worker.run(commands));
@@ -203,10 +220,10 @@ impl SubscriberBuilder {
         Ok(Subscriber {
             deliveries,
             control,
-            outstanding_messages: self.outstanding_messages as usize,
+            outstanding_messages: self.outstanding_messages,
             handler_timeout: self.handler_timeout,
             running,
-            crash_guard,
+            crash_guard: CrashGuard::new(self.isolation_timeout),
             spans: self.client.router().spans,
             topic: subscription.topic,
         })
@@ -223,7 +240,7 @@ pub struct Subscriber {
     deliveries: mpsc::UnboundedReceiver<Result<Delivery, ClientError>>,
     control: SubscriberControl,
     /// See [`SubscriberBuilder::outstanding_messages`].
-    outstanding_messages: usize,
+    outstanding_messages: Option<u32>,
     handler_timeout: Option<Duration>,
     running: Arc<Running>,
     crash_guard: CrashGuard,
@@ -321,6 +338,15 @@ impl Subscriber {
         sent.map_err(|_| ClientError::closed("subscriber"))?;
         let late = |_| ClientError::new(Cause::Deadline, format!("no confirmation within {timeout:?}"));
         tokio::time::timeout(timeout, closed).await.map_err(late)?.map_err(|_| ClientError::closed("subscriber"))?
+    }
+
+    /// The most unsettled messages that [`run`](Self::run) has at present.
+    fn window(&self) -> usize {
+        if let Some(limit) = self.outstanding_messages {
+            return limit as usize;
+        }
+        let minimum = self.running.concurrency.load(Ordering::Relaxed).saturating_mul(MESSAGES_PER_HANDLER as usize);
+        self.running.window.load(Ordering::Relaxed).max(minimum)
     }
 
     fn release_prefetched(&mut self) {

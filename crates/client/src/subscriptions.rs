@@ -44,7 +44,7 @@ pub struct Subscriptions {
 }
 
 /// The settings of a new subscription. Unset fields take the broker's defaults.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SubscriptionSpec {
     /// The name: `[A-Za-z][A-Za-z0-9._-]{0,248}`.
     pub name: String,
@@ -59,7 +59,7 @@ pub struct SubscriptionSpec {
     pub retry_policy: Option<RetryPolicy>,
     /// Where messages go after too many failed attempts. By default they are retried until they are acknowledged.
     pub dead_letter_policy: Option<DeadLetterPolicy>,
-    /// Whether messages with the same ordering key are delivered one after another.
+    /// Whether messages with the same ordering key are delivered one after another. Default true.
     pub ordered: bool,
     /// A CEL expression that selects messages by `attributes`, `ordering_key`, `topic`, `partition`, `offset`,
     /// `publish_time` and `size`, such as `attributes["region"] == "eu"`. Empty selects all.
@@ -378,8 +378,24 @@ fn present(subscription: Option<pb::Subscription>) -> Result<Subscription, Clien
     })
 }
 
+impl Default for SubscriptionSpec {
+    fn default() -> Self {
+        Self {
+            name: String::new(),
+            topic: String::new(),
+            start: None,
+            ack_deadline: None,
+            retry_policy: None,
+            dead_letter_policy: None,
+            ordered: true,
+            filter: String::new(),
+            labels: BTreeMap::new(),
+        }
+    }
+}
+
 impl SubscriptionSpec {
-    /// Creates a spec with this name and topic, and the broker's defaults.
+    /// Creates the spec of an ordered subscription with this name and topic, and the broker's defaults.
     #[must_use]
     pub fn named(name: impl Into<String>, topic: impl Into<String>) -> Self {
         Self { name: name.into(), topic: topic.into(), ..Self::default() }

@@ -66,6 +66,7 @@ async fn create(course: RunState) -> Result<(), ClientError> {
         start: Some(Start::Earliest),
         ack_deadline: Some(Duration::from_secs(2)),
         retry_policy: Some(RetryPolicy::Immediate),
+        ordered: false,
         ..SubscriptionSpec::named(SUBSCRIPTION, INPUTS.0)
     };
     client.subscriptions().create_if_missing(spec).await.map(drop)

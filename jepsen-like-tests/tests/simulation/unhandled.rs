@@ -23,7 +23,7 @@ fn limited(messages: u64) -> TopicSpec {
 /// Creates a subscription without a start, for one task or for all.
 async fn subscribe(scenario: &Scenario, name: &str, task: Option<&str>) {
     let filter = task.map(|task| format!("attributes.task == '{task}'")).unwrap_or_default();
-    let spec = SubscriptionSpec { filter, ..SubscriptionSpec::named(name, "jobs") };
+    let spec = SubscriptionSpec { filter, ordered: false, ..SubscriptionSpec::named(name, "jobs") };
     scenario.client.subscriptions().create(spec).await.unwrap();
 }
 

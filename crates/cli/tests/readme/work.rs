@@ -17,7 +17,7 @@ async fn print_label(job: Delivery) -> Result<(), ClientError> {
 #[tokio::main]
 async fn main() -> Result<(), ClientError> {
     let client = Client::from_env()?;
-    let mut subscriber = client.subscriber("labels").wait_out_outages().build().await?;
+    let mut subscriber = client.subscriber("labels").build().await?;
 
     tokio::select! {
         ended = subscriber.run(8, print_label) => ended?,

@@ -12,7 +12,7 @@ use crate::error::ClientError;
 impl Client {
     /// Closes the connections of this client and all its clones, without waiting for them to be dropped. Later requests
     /// fail with `CLIENT_CLOSED`. Drop publishers and consumers first, because an open stream keeps its connection.
-    pub fn close(&self) {
+    pub fn disconnect(&self) {
         self.router.close();
     }
 }

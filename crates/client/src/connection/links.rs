@@ -16,6 +16,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::{Channel, Endpoint};
 use tracing::{debug, warn};
 
+use super::pulse::Pulse;
 use super::{Authorization, ConnectionSettings, Connector, KeyedChannel, KnownClusterId};
 use crate::error::ClientError;
 
@@ -80,6 +81,7 @@ pub(crate) struct Links {
 struct Link {
     state: Arc<Mutex<LinkState>>,
     suspected: Arc<Notify>,
+    doubted: Arc<Notify>,
     /// When a node of another cluster last answered, and the error to report.
     foreign: Option<(Instant, ClientError)>,
     _ends_task: DropGuard,
@@ -200,6 +202,13 @@ impl Links {
         }
     }
 
+    /// Has the connection to this address probed, and replaced if its node is silent; see [`Pulse`].
+    pub(crate) fn doubt(&self, address: &str) {
+        if let Some(link) = locked(&self.table).get(address) {
+            link.doubted.notify_waiters();
+        }
+    }
+
     /// Makes requests avoid an address at which a node of another cluster has answered.
     pub(crate) fn mark_foreign(&self, address: &str, error: &ClientError) {
         let foreign = (Instant::now(), error.clone().with_fact("address", address));
@@ -265,6 +274,7 @@ impl Links {
     fn dial(&self, address: Arc<str>) -> Link {
         let state = Arc::new(Mutex::new(LinkState::Dialling));
         let suspected = Arc::new(Notify::new());
+        let doubted = Arc::new(Notify::new());
         let stop = CancellationToken::new();
         let authorization = self.authorization.clone().filter(|_| self.is_private(&address));
         let task = LinkTask {
@@ -275,11 +285,12 @@ impl Links {
             cluster_id: self.cluster_id.clone(),
             state: Arc::clone(&state),
             suspected: Arc::clone(&suspected),
+            doubted: Arc::clone(&doubted),
             changes: self.changes.clone(),
             reached: Arc::clone(&self.reached),
         };
         tokio::spawn(stop.clone().run_until_cancelled_owned(task.run()));
-        Link { state, suspected, foreign: None, _ends_task: stop.drop_guard() }
+        Link { state, suspected, doubted, foreign: None, _ends_task: stop.drop_guard() }
     }
 }
 
@@ -291,6 +302,7 @@ struct LinkTask {
     cluster_id: KnownClusterId,
     state: Arc<Mutex<LinkState>>,
     suspected: Arc<Notify>,
+    doubted: Arc<Notify>,
     changes: watch::Sender<u64>,
     reached: Arc<AtomicBool>,
 }
@@ -299,17 +311,26 @@ impl LinkTask {
     async fn run(self) {
         let mut delays = self.delays();
         for generation in 1..=u64::MAX {
-            match self.connect().await {
+            let pulse = Arc::default();
+            match self.connect(&pulse).await {
                 Ok(channel) => {
                     debug!(address = %self.address, generation, "connected");
                     self.reached.store(true, Ordering::Relaxed);
                     self.become_state(LinkState::Up(Connection {
                         address: Arc::clone(&self.address),
-                        channel: KeyedChannel::new(channel, self.authorization.as_ref(), self.cluster_id.clone()),
+                        channel: KeyedChannel::new(
+                            channel.clone(),
+                            self.authorization.as_ref(),
+                            self.cluster_id.clone(),
+                        ),
                         generation,
                     }));
                     let connected_at = Instant::now();
-                    self.suspected.notified().await;
+                    tokio::select! {
+                        biased;
+                        () = self.suspected.notified() => {}
+                        () = self.cut_when_silent(&pulse, channel) => {}
+                    }
                     debug!(address = %self.address, generation, "connection lost");
                     // Reset the backoff only after a connection that lasted.
                     if connected_at.elapsed() > self.settings.redial_max {
@@ -325,7 +346,17 @@ impl LinkTask {
         }
     }
 
-    async fn connect(&self) -> Result<Channel, ConnectFailure> {
+    async fn cut_when_silent(&self, pulse: &Pulse, channel: Channel) {
+        loop {
+            self.doubted.notified().await;
+            if pulse.cut_if_silent(channel.clone()).await {
+                break;
+            }
+        }
+        self.become_state(LinkState::Down(ConnectFailure { why: "the node doesn't answer".to_owned(), absent: false }));
+    }
+
+    async fn connect(&self, pulse: &Arc<Pulse>) -> Result<Channel, ConnectFailure> {
         let silent = |why: &str| ConnectFailure { why: why.to_owned(), absent: false };
         if let Some(authorization) = &self.authorization {
             authorization.ready(self.settings.connect_timeout).await.map_err(|why| silent(&why))?;
@@ -333,9 +364,11 @@ impl LinkTask {
         let endpoint = endpoint(&self.address, self.settings).map_err(|error| silent(error.message()))?;
         let connector = Arc::clone(&self.connector);
         let address = Arc::clone(&self.address);
+        let pulse = Arc::clone(pulse);
         let service = tower::service_fn(move |_: http::Uri| {
             let stream = connector(address.to_string());
-            async move { stream.await.map(TokioIo::new) }
+            let pulse = Arc::clone(&pulse);
+            async move { stream.await.map(|stream| TokioIo::new(pulse.monitor(stream))) }
         });
         // The endpoint's own connect timeout covers only opening the byte stream. This timeout also covers the HTTP/2
         // handshake.

@@ -10,7 +10,9 @@ use futures::{FutureExt as _, Stream, StreamExt as _};
 
 use super::opener::Opener;
 use crate::error::ClientError;
-use crate::subscriber::{CloseOutcome, Delivery, Settled, Subscriber, SubscriberBuilder, SubscriberControl};
+use crate::subscriber::{
+    CloseOutcome, Delivery, HandlerError, Settled, Subscriber, SubscriberBuilder, SubscriberControl,
+};
 
 /// Builds an [`OpeningSubscriber`]; from [`SubscriberBuilder::keyring`].
 #[derive(Debug, Clone)]
@@ -76,7 +78,7 @@ impl OpeningSubscriber {
     where
         H: FnOnce(Result<Delivery, Unopened>) -> F + Clone + Send + 'static,
         F: Future<Output = Result<(), E>> + Send + 'static,
-        E: Display + 'static,
+        E: Into<HandlerError> + 'static,
     {
         self.opening = None;
         let opener = self.opener.clone();

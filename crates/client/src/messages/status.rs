@@ -8,12 +8,12 @@ pub use quorate_proto::v1::{MessageState, UnknownReason};
 use quorate_types::Executed;
 use tokio::time::{sleep, timeout_at};
 
-use super::waits::POLL_PAUSE;
+use super::waits::RETRY_PAUSE;
 use super::{MessageQuery, Messages, PAGE_SIZE_MAX, present};
 use crate::call::{call, call_lasting};
 use crate::error::{Cause, ClientError};
 use crate::message::ReceivedMessage;
-use crate::outage::{FOREVER, OutageLog, is_outage};
+use crate::outage::{FOREVER, is_outage};
 use crate::retry::Deadline;
 use crate::wire::wire_duration;
 
@@ -94,42 +94,35 @@ impl Messages {
         let router = self.client.router();
         router.any_by(Deadline::after(router.retry().total)).await?;
 
-        let mut log = OutageLog::default();
         loop {
             let own_call = self.client.waits.own_calls.try_acquire().ok();
             let outcome = match own_call {
                 Some(_) => self.ask(subscription, &message_id, until).await,
-                None => self.watch_or_poll(subscription, &message_id, until).await,
+                None => self.watch(subscription, &message_id, until).await,
             };
             let is_over = until.remaining().is_zero();
             match outcome {
                 Ok(status) if status.has_ended() || is_over => return Ok(status),
-                Ok(_) if own_call.is_some() => continue,
-                Ok(_) => {}
-                Err(error) if is_outage(&error) && !is_over => log.warn(&message_id, &error),
+                Ok(_) => continue,
+                Err(error) if is_outage(&error) && !is_over => self.client.waits.warn(&error),
                 Err(error) => return Err(error),
             }
-            sleep(POLL_PAUSE.min(until.remaining())).await;
+            sleep(RETRY_PAUSE.min(until.remaining())).await;
         }
     }
 
-    /// Waits for the message's end on the stream that the client's waits share. If the stream fails, or `until` passes,
-    /// asks for the status with a single call instead.
-    async fn watch_or_poll(
-        &self,
-        subscription: &str,
-        message_id: &str,
-        until: Deadline,
-    ) -> Result<MessageStatus, ClientError> {
+    /// Waits for the message's end on the stream that the client's waits share. Once `until` has passed, asks for the
+    /// status with a single call.
+    async fn watch(&self, subscription: &str, message_id: &str, until: Deadline) -> Result<MessageStatus, ClientError> {
         let waits = &self.client.waits;
         let router = self.client.router();
-        if !until.remaining().is_zero()
-            && let Ok(Some(end)) = timeout_at(until.instant(), waits.watch(router, subscription, message_id)).await
-        {
-            return Ok(MessageStatus::of(end));
+        while !until.remaining().is_zero() {
+            if let Ok(Some(end)) = timeout_at(until.instant(), waits.watch(router, subscription, message_id)).await {
+                return end.map(MessageStatus::of);
+            }
         }
 
-        let permit = timeout_at(Deadline::after(router.retry().total).instant(), waits.polls.acquire()).await;
+        let permit = timeout_at(Deadline::after(router.retry().total).instant(), waits.final_calls.acquire()).await;
         let permit = permit.map_err(|_| ClientError::deadline("no node told the status in time", Executed::No))?;
         let status = self.ask(subscription, message_id, Deadline::after(Duration::ZERO)).await?;
         drop(permit);

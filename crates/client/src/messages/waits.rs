@@ -2,8 +2,7 @@
 //! up.
 //!
 //! Each of the first waits makes a call of its own, which reports a message's end soonest. All further waits share a
-//! `WatchMessages` stream. If the stream can't report an end, the wait polls for the status, with the same retries and
-//! errors as any other call.
+//! `WatchMessages` stream. When that stream fails, its waits move to a new one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,27 +13,34 @@ use quorate_proto::v1 as pb;
 use quorate_proto::v1::message_service_client::MessageServiceClient;
 use quorate_proto::v1::message_watch_result::Outcome;
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::debug;
 
-use crate::error::ClientError;
-use crate::retry::Deadline;
-use crate::routing::Router;
+use crate::error::{Cause, ClientError};
+use crate::outage::{OutageLog, is_outage};
+use crate::retry::{Backoff, Deadline};
+use crate::routing::{Route, Router};
 
 /// The most waits that have a call of their own at the same time.
 const OWN_CALLS_MAX: usize = 32;
 
-/// The most polls at the same time, by the waits that have no call of their own.
-const POLLS_MAX: usize = 16;
+/// The most calls at the same time with which waits on the stream ask for the status at their timeouts.
+const FINAL_CALLS_MAX: usize = 16;
 
-/// The pause after a poll, and between a stream's failure and the next stream.
-pub(super) const POLL_PAUSE: Duration = Duration::from_secs(1);
+/// The pause before a wait tries again after the failure of its own call, or of its own watch.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The number of streams that fail in a row before a warning is logged.
+const FAILURES_UNTIL_WARNING: u32 = 5;
+
+const LOG_NAME: &str = "waits for messages";
+
+/// The result of a watch. `None`: its stream has failed in an outage, and the watch can be added to the next.
+type WatchOutcome = Option<Result<pb::MessageStatus, ClientError>>;
 
 /// The waits of one client.
 pub(crate) struct Waits {
     pub(super) own_calls: Semaphore,
-    pub(super) polls: Semaphore,
+    pub(super) final_calls: Semaphore,
     state: Mutex<State>,
 }
 
@@ -43,13 +49,17 @@ struct State {
     last_id: u64,
     /// The shared stream. It is open only while some wait uses it.
     stream: Option<WatchStream>,
-    failed_at: Option<Instant>,
+    /// The backoff between streams. `None` once a stream has reported a result.
+    backoff: Option<Backoff>,
+    /// How long the next stream waits before it opens.
+    pause: Duration,
+    log: OutageLog,
 }
 
 struct WatchStream {
     /// The requests that are yet to be sent. Each wait queues at most two: one adds its watch, and one removes it.
     requests: mpsc::UnboundedSender<pb::WatchMessagesRequest>,
-    ends: BTreeMap<u64, oneshot::Sender<pb::MessageStatus>>,
+    ends: BTreeMap<u64, oneshot::Sender<Result<pb::MessageStatus, ClientError>>>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -61,19 +71,25 @@ struct WatchGuard<'a> {
 
 impl Waits {
     pub(crate) fn new() -> Self {
-        Self { own_calls: Semaphore::new(OWN_CALLS_MAX), polls: Semaphore::new(POLLS_MAX), state: Mutex::default() }
+        let final_calls = Semaphore::new(FINAL_CALLS_MAX);
+        Self { own_calls: Semaphore::new(OWN_CALLS_MAX), final_calls, state: Mutex::default() }
     }
 
-    /// Waits on the stream for a message's end. Returns `None` if the watch or the stream has failed.
+    /// Waits on the stream for a message's end.
     pub(super) async fn watch(
         self: &Arc<Self>,
         router: &Arc<Router>,
         subscription: &str,
         message_id: &str,
-    ) -> Option<pb::MessageStatus> {
-        let (watch_id, ended) = self.add(router, subscription, message_id)?;
+    ) -> WatchOutcome {
+        let (watch_id, ended) = self.add(router, subscription, message_id);
         let _guard = WatchGuard { waits: self, watch_id };
         ended.await.ok()
+    }
+
+    /// Logs an outage once for all waits.
+    pub(super) fn warn(&self, error: &ClientError) {
+        self.state().log.warn(LOG_NAME, error);
     }
 
     fn add(
@@ -81,11 +97,8 @@ impl Waits {
         router: &Arc<Router>,
         subscription: &str,
         message_id: &str,
-    ) -> Option<(u64, oneshot::Receiver<pb::MessageStatus>)> {
+    ) -> (u64, oneshot::Receiver<Result<pb::MessageStatus, ClientError>>) {
         let mut state = self.state();
-        if state.failed_at.is_some_and(|failed_at| failed_at.elapsed() < POLL_PAUSE) {
-            return None;
-        }
         state.last_id += 1;
         let watch_id = state.last_id;
 
@@ -101,25 +114,45 @@ impl Waits {
         let watch =
             pb::MessageWatch { watch_id, message_id: message_id.to_owned(), subscription: subscription.to_owned() };
         let _ = stream.requests.unbounded_send(pb::WatchMessagesRequest { add: vec![watch], remove: Vec::new() });
-        Some((watch_id, ended))
+        (watch_id, ended)
     }
 
     async fn run(self: Arc<Self>, router: Arc<Router>, requests: mpsc::UnboundedReceiver<pb::WatchMessagesRequest>) {
-        if let Err(error) = self.follow(&router, requests).await {
-            debug!(%error, "the stream for waits failed, polling instead");
-        }
+        let pause = std::mem::take(&mut self.state().pause);
+        tokio::time::sleep(pause).await;
+        let error = match router.any_by(Deadline::after(router.retry().total)).await {
+            Ok(route) => {
+                let ended = || ClientError::new(Cause::ConnectionLost, "the node ended the stream of the waits");
+                let error = self.follow(&route, requests).await.err().unwrap_or_else(ended);
+                if error.is_transport() {
+                    router.suspect(&route.connection);
+                }
+                router.classify_refusal(&route.connection, error)
+            }
+            Err(error) => error,
+        };
 
         let mut state = self.state();
-        state.failed_at = Some(Instant::now());
-        state.stream = None;
+        let ends = state.stream.take().map(|stream| stream.ends).unwrap_or_default();
+        if !is_outage(&error) {
+            // A wait may have ended meanwhile.
+            ends.into_values().for_each(|end| drop(end.send(Err(error.clone()))));
+            return;
+        }
+        let backoff = state.backoff.get_or_insert_with(|| Backoff::new(router.retry()));
+        let pause = backoff.after(&error);
+        if backoff.failures() >= FAILURES_UNTIL_WARNING || *error.cause() == Cause::Unreachable {
+            state.log.warn(LOG_NAME, &error);
+        }
+        state.pause = pause;
+        router.refresh();
     }
 
     async fn follow(
         &self,
-        router: &Router,
+        route: &Route,
         requests: mpsc::UnboundedReceiver<pb::WatchMessagesRequest>,
     ) -> Result<(), ClientError> {
-        let route = router.any_by(Deadline::after(router.retry().total)).await?;
         let mut client = MessageServiceClient::new(route.connection.channel.clone());
         let opened = client.watch_messages(requests).await;
         let mut responses = opened.map_err(|status| ClientError::from_status(&status))?.into_inner();
@@ -132,11 +165,19 @@ impl Waits {
 
     fn report(&self, results: Vec<pb::MessageWatchResult>) {
         let mut state = self.state();
+        // The first response is empty, and doesn't show that the stream works.
+        if !results.is_empty() {
+            state.backoff = None;
+        }
         let Some(stream) = &mut state.stream else { return };
         for result in results {
-            if let (Some(end), Some(Outcome::Status(status))) = (stream.ends.remove(&result.watch_id), result.outcome) {
-                let _ = end.send(status);
-            }
+            let Some(end) = stream.ends.remove(&result.watch_id) else { continue };
+            // The wait may have ended meanwhile.
+            let _ = end.send(match result.outcome {
+                Some(Outcome::Status(status)) => Ok(status),
+                Some(Outcome::Error(error)) => Err(ClientError::from_publish_error(error)),
+                None => Err(ClientError::new(Cause::Protocol, "the result of a watch has no outcome")),
+            });
         }
     }
 

@@ -60,6 +60,8 @@ pub(crate) struct Batch<T> {
     pub(crate) lost: bool,
     /// The number of records that have failed in or behind the batch. They count as settled when the batch does.
     pub(crate) removed: usize,
+    /// Whether every record has a timeout of its own.
+    is_timed: bool,
     attempt: u32,
     /// How often the batch was sent with its present epoch and sequence number without a response so far. Each of those
     /// attempts may yet be answered, and may have appended the batch.
@@ -81,6 +83,7 @@ impl<T> Batch<T> {
             state: State::Waiting,
             lost: false,
             removed: 0,
+            is_timed: true,
             attempt: 0,
             unanswered: 0,
             first_attempt: 1,
@@ -93,14 +96,45 @@ impl<T> Batch<T> {
     }
 
     pub(crate) fn push(&mut self, queued: Queued<T>) {
+        self.is_timed &= queued.claim.is_some();
         self.records.push(queued.record);
         self.tickets.push(queued.ticket);
     }
 
-    /// Removes and fails the records that have caused this refusal, and with `pauses_keys` the later ones of their
-    /// ordering keys. Returns `None` and changes nothing if the batch may have been appended, or if the error concerns
-    /// none or all of its records.
-    pub(crate) fn remove_refused(&mut self, error: &ClientError, pauses_keys: bool) -> Option<Vec<Effect<T>>> {
+    /// Returns the keys whose later records must fail if the whole batch does.
+    pub(crate) fn keys(&self) -> BTreeSet<Bytes> {
+        let keys = self.records.iter().map(|record| &record.ordering_key);
+        keys.filter(|key| !key.is_empty() && !self.is_timed).cloned().collect()
+    }
+
+    /// Removes and fails the records of these keys. The batch then needs a new stamp, unless it is empty.
+    pub(crate) fn remove_keys(&mut self, keys: &BTreeSet<Bytes>) -> Vec<Effect<T>> {
+        let mut failures = Vec::new();
+        let entries = std::mem::take(&mut self.records).into_iter().zip(std::mem::take(&mut self.tickets));
+        for (record, ticket) in entries {
+            if !self.is_timed && keys.contains(&record.ordering_key) {
+                let outcome = Outcome::Failed(key_paused(&record.ordering_key));
+                failures.push(Effect::Resolve { tickets: vec![ticket], outcome });
+            } else {
+                self.records.push(record);
+                self.tickets.push(ticket);
+            }
+        }
+        self.removed += failures.len();
+        if self.records.is_empty() {
+            self.state = State::Done;
+        }
+        failures
+    }
+
+    /// Removes and fails the records that have caused this refusal, and the later ones of their ordering keys, which it
+    /// adds to `paused`. Returns `None` and changes nothing if the batch may have been appended, or if the error
+    /// concerns none or all of its records.
+    pub(crate) fn remove_refused(
+        &mut self,
+        error: &ClientError,
+        paused: &mut BTreeSet<Bytes>,
+    ) -> Option<Vec<Effect<T>>> {
         let latest_ms = error.metadata().get("latest_ms").and_then(|ms| ms.parse().ok()).unwrap_or(u64::MAX);
         let listed = error.metadata().get("positions").map(|text| listed_positions(text)).unwrap_or_default();
         let is_refused = |(position, record): (usize, &Record)| {
@@ -113,11 +147,10 @@ impl<T> Batch<T> {
 
         let mut tickets = Vec::new();
         let mut failures = Vec::new();
-        let mut paused = BTreeSet::new();
         let entries = std::mem::take(&mut self.records).into_iter().zip(std::mem::take(&mut self.tickets));
         for ((record, ticket), is_refused) in entries.zip(refused) {
             if is_refused {
-                if pauses_keys && !record.ordering_key.is_empty() {
+                if !self.is_timed && !record.ordering_key.is_empty() {
                     paused.insert(record.ordering_key);
                 }
                 tickets.push(ticket);

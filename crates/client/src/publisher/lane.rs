@@ -12,9 +12,10 @@
 //! under it was or will be appended. Otherwise the outcome is *unknown*, and the lane continues in the next epoch,
 //! which fences any batch still in flight from the old one.
 
+mod gaps;
 mod sending;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +23,7 @@ use quorate_types::sabotage::{Bug, is_planted};
 use quorate_types::{Executed, Record};
 use tokio::time::Instant;
 
+use self::gaps::Gaps;
 use super::batch::{Batch, ErrorClass, Stamp, State, classify};
 use super::timed::Claim;
 use crate::error::ClientError;
@@ -40,7 +42,7 @@ pub(crate) struct LaneSettings {
     pub(crate) attempt: Duration,
     /// Whether batches carry a producer id. Without one, a batch that may have been appended must not be sent again.
     pub(crate) idempotent: bool,
-    /// Whether a refused record also fails the later records of its batch that have its ordering key.
+    /// Whether a failed key stays paused until it is resumed; see `key_gate`.
     pub(crate) pauses_keys: bool,
 }
 
@@ -94,6 +96,7 @@ pub(crate) struct Lane<T> {
     settings: LaneSettings,
     queue: VecDeque<Queued<T>>,
     queue_bytes: usize,
+    gaps: Gaps,
     /// The number of records at the front of the queue that were flushed and must not linger.
     urgent: usize,
     window: VecDeque<Batch<T>>,
@@ -119,6 +122,7 @@ impl<T> Lane<T> {
             settings,
             queue: VecDeque::new(),
             queue_bytes: 0,
+            gaps: Gaps::default(),
             urgent: 0,
             window: VecDeque::new(),
             next_batch: 0,
@@ -362,26 +366,30 @@ impl<T> Lane<T> {
     /// Resolves the head as failed or unknown. The broker can no longer accept the sequences of later batches, so they
     /// move to the next epoch, or become unknown too.
     fn give_up_head(&mut self, error: &ClientError, effects: &mut Vec<Effect<T>>) {
+        let mut keys = BTreeSet::new();
         // The remaining records may be sent again only by an idempotent producer, because only sequence numbers keep
         // later batches from overtaking them.
         if self.settings.idempotent
             && self.fenced.is_none()
             && let Some(head) = self.window.front_mut()
-            && let Some(failures) = head.remove_refused(error, self.settings.pauses_keys)
+            && let Some(failures) = head.remove_refused(error, &mut keys)
         {
             effects.extend(failures);
-            if head.records.is_empty() {
+            let stays = !head.records.is_empty();
+            if !stays {
                 self.pop_settled();
             }
-            return self.next_epoch(0, None);
+            self.next_epoch(0, None);
+            return self.fail_behind_gaps(keys, stays.into(), effects);
         }
         let Some(head) = self.pop_settled() else { return };
+        let keys = head.keys();
         let unknown = head.may_be_appended() && !is_planted(Bug::UnknownReportedAsFailed);
         let error = error.clone().with_executed(if unknown { Executed::Maybe } else { Executed::No });
         let outcome = if unknown { Outcome::Unknown(error.clone()) } else { Outcome::Failed(error.clone()) };
         effects.push(Effect::Resolve { tickets: head.tickets, outcome });
         if !self.settings.idempotent {
-            return;
+            return self.fail_behind_gaps(keys, 0, effects);
         }
         if self.fenced.is_some() {
             for batch in self.window.iter_mut().filter(|batch| !batch.is_settled()) {
@@ -391,6 +399,7 @@ impl<T> Lane<T> {
         }
         // If the head was certainly not appended, no later batch of its epoch was or can be.
         self.next_epoch(0, unknown.then_some(&error));
+        self.fail_behind_gaps(keys, 0, effects);
     }
 
     /// Gives the batches from `index` on new stamps in the next epoch. If `doubt` has an error, the batches that may
@@ -424,6 +433,9 @@ impl<T> Lane<T> {
     }
 
     fn expire_front(&mut self, effects: &mut Vec<Effect<T>>) {
+        if let Some(front) = self.queue.front().filter(|front| front.claim.is_none()) {
+            self.note_gap(front.record.ordering_key.clone());
+        }
         let text = format!("not sent before the delivery deadline{}", self.last_failure());
         self.fail_front(ClientError::deadline(text, Executed::No), effects);
     }
@@ -435,6 +447,7 @@ impl<T> Lane<T> {
     fn pop_queue(&mut self) -> Option<Queued<T>> {
         let queued = self.queue.pop_front()?;
         self.queue_bytes -= queued.bytes;
+        self.gaps.advance();
         self.urgent = self.urgent.saturating_sub(1);
         Some(queued)
     }

@@ -3,7 +3,9 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
 
 use quorate_types::MessageId;
 use tokio::sync::oneshot;
@@ -76,13 +78,24 @@ impl PublishError {
     }
 }
 
+/// The number of a publisher's failures that no receipt has given to the application.
+pub(super) type UnseenCount = Arc<AtomicU64>;
+
+/// The outcome of a message, on its way to the receipt.
+#[derive(Debug)]
+pub(super) struct Resolution {
+    pub(super) outcome: Result<Published, PublishError>,
+    /// The count that includes this outcome.
+    pub(super) unseen: Option<UnseenCount>,
+}
+
 /// Resolves to the outcome of one message. Dropping it doesn't cancel the message.
 #[derive(Debug)]
 #[must_use = "the outcome of a message is known only here"]
-pub struct Receipt(oneshot::Receiver<Result<Published, PublishError>>);
+pub struct Receipt(oneshot::Receiver<Resolution>);
 
 impl Receipt {
-    pub(crate) fn new() -> (oneshot::Sender<Result<Published, PublishError>>, Self) {
+    pub(super) fn new() -> (oneshot::Sender<Resolution>, Self) {
         let (sender, receiver) = oneshot::channel();
         (sender, Self(receiver))
     }
@@ -94,8 +107,13 @@ impl Future for Receipt {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         // The publisher's task reports every outcome before it ends, so the sender is dropped only if the task's
         // runtime was shut down.
-        let stopped = |_| Err(PublishError::Unknown { error: ClientError::closed("publisher") });
-        Pin::new(&mut self.0).poll(context).map(|outcome| outcome.unwrap_or_else(stopped))
+        let Ok(resolution) = ready!(Pin::new(&mut self.0).poll(context)) else {
+            return Poll::Ready(Err(PublishError::Unknown { error: ClientError::closed("publisher") }));
+        };
+        if let Some(unseen) = resolution.unseen {
+            unseen.fetch_sub(1, Ordering::Relaxed);
+        }
+        Poll::Ready(resolution.outcome)
     }
 }
 

@@ -1,6 +1,5 @@
 //! [`PublisherBuilder`]: how a publisher batches, buffers and gives up.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_types::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, PRODUCER_WINDOW_BATCHES};
@@ -38,6 +37,8 @@ pub(super) struct Settings {
     pub(super) compression: CodecChoice,
     pub(super) idempotent: bool,
     pub(super) pauses_keys: bool,
+    /// The attribute whose value names the span of a message.
+    pub(super) span_attribute: Option<&'static str>,
     #[cfg(feature = "envelope")]
     pub(super) sealer: Option<crate::Sealer>,
 }
@@ -54,6 +55,7 @@ impl PublisherBuilder {
             compression: CodecChoice::WhenItPays,
             idempotent: true,
             pauses_keys: false,
+            span_attribute: None,
             #[cfg(feature = "envelope")]
             sealer: None,
         };
@@ -119,10 +121,18 @@ impl PublisherBuilder {
         self
     }
 
-    /// Keeps ordering keys free of gaps. Once a receipt has an error, the key's queued and later messages fail with
-    /// `KEY_PAUSED`, until [`Publisher::resume_key`]. A partition then has one batch in flight instead of five.
+    /// Keeps ordering keys free of gaps. Once a message has failed, the key's buffered messages always fail with
+    /// `KEY_PAUSED`. With this option, so do later ones, until [`Publisher::resume_key`]. A partition then has one
+    /// batch in flight instead of five.
     pub fn pause_keys_on_failure(mut self) -> Self {
         self.settings.pauses_keys = true;
+        self
+    }
+
+    /// Names the span of each message after the value of this attribute instead of the topic.
+    #[cfg(feature = "bus")]
+    pub(crate) fn name_spans_after(mut self, attribute: &'static str) -> Self {
+        self.settings.span_attribute = Some(attribute);
         self
     }
 
@@ -154,13 +164,7 @@ impl PublisherBuilder {
             sealer.seal_bytes(&self.topic, &[]).await?;
         }
         let (topic, view) = self.client.resolve(&self.topic).await?;
-        Publisher::start(
-            Arc::clone(self.client.router()),
-            self.client.wall_clock().clone(),
-            topic,
-            &view,
-            self.settings,
-        )
+        Publisher::start(&self.client, topic, &view, self.settings)
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_types::{Executed, Reason};
 
-use super::outcome::PublishError;
+use super::outcome::{PublishError, UnseenCount};
 use crate::error::{Cause, ClientError};
 use crate::routing::{Router, TopicRef};
 
@@ -17,7 +17,8 @@ pub(super) struct PublisherStatus {
     message_bytes_max: AtomicU64,
     /// The `QUEUE_FULL` that holds up each partition.
     full: Mutex<BTreeMap<u32, ClientError>>,
-    first_failure: Mutex<Option<PublishError>>,
+    /// The first failure since the last `take_failure`, and how many of the failures since then nobody has seen.
+    first_failure: Mutex<Option<(PublishError, UnseenCount)>>,
 }
 
 impl PublisherStatus {
@@ -63,12 +64,20 @@ impl PublisherStatus {
         }
     }
 
-    pub(super) fn record_failure(&self, error: &PublishError) {
-        locked(&self.first_failure).get_or_insert_with(|| error.clone());
+    /// Returns the count that the message's receipt lowers when the application gets the failure from it.
+    pub(super) fn record_failure(&self, error: &PublishError) -> UnseenCount {
+        let mut first_failure = locked(&self.first_failure);
+        let unseen = &first_failure.get_or_insert_with(|| (error.clone(), UnseenCount::default())).1;
+        unseen.fetch_add(1, Ordering::Relaxed);
+        Arc::clone(unseen)
+    }
+
+    pub(super) fn has_unseen_failure(&self) -> bool {
+        locked(&self.first_failure).as_ref().is_some_and(|failure| failure.1.load(Ordering::Relaxed) > 0)
     }
 
     pub(super) fn take_failure(&self) -> Option<PublishError> {
-        locked(&self.first_failure).take()
+        locked(&self.first_failure).take().map(|failure| failure.0)
     }
 }
 

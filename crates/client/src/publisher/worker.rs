@@ -21,7 +21,7 @@ use super::congestion::{HeldBack, is_congested};
 use super::deduplicated::Sequencer;
 use super::key_gate::KeyGate;
 use super::lane::{Effect, Lane, LaneSettings, Outcome};
-use super::outcome::{PublishError, Published, Totals};
+use super::outcome::{Resolution, Totals};
 use super::partitioner::Partitioner;
 use super::status::PublisherStatus;
 use super::stream::{StreamEvent, StreamId, Streams};
@@ -59,7 +59,7 @@ pub(super) enum Request {
 /// Waits for the outcome of one message, and holds its share of the byte budget until then.
 #[derive(Debug)]
 pub(super) struct Ticket {
-    pub(super) reply: oneshot::Sender<Result<Published, PublishError>>,
+    pub(super) reply: oneshot::Sender<Resolution>,
     pub(super) span: Span,
     /// The ordering key to pause if the message fails. Empty: none.
     pub(super) key: Bytes,

@@ -34,8 +34,7 @@ pub struct Replier {
     name: String,
     consumer_name: Arc<str>,
     concurrency: u32,
-    patience: Option<Duration>,
-    waits_once_ready: bool,
+    patience: Duration,
     closing: CancellationToken,
     is_ready: watch::Sender<bool>,
 }
@@ -55,16 +54,7 @@ impl Replier {
     pub(crate) fn new(router: Arc<Router>, name: String, consumer_name: Arc<str>) -> Self {
         let closing = CancellationToken::new();
         let is_ready = watch::Sender::new(false);
-        Self {
-            router,
-            name,
-            consumer_name,
-            concurrency: 16,
-            patience: None,
-            waits_once_ready: false,
-            closing,
-            is_ready,
-        }
+        Self { router, name, consumer_name, concurrency: 16, patience: FOREVER, closing, is_ready }
     }
 
     /// Maximum number of requests that are answered at the same time. Default 16.
@@ -73,21 +63,16 @@ impl Replier {
         self
     }
 
-    /// How long [`run`](Self::run) waits while no node can be reached, before it fails. Default: the client's deadline.
+    /// How long [`run`](Self::run) waits while no node can be reached, before it fails. By default, it waits out any
+    /// outage, and logs warnings.
     pub fn patience(mut self, timeout: Duration) -> Self {
-        self.patience = Some(timeout);
+        self.patience = timeout;
         self
     }
 
-    /// Makes [`run`](Self::run) wait however long no node can be reached, and log warnings.
+    /// Removes the limit of [`patience`](Self::patience), which restores the default.
     pub fn wait_out_outages(self) -> Self {
         self.patience(FOREVER)
-    }
-
-    /// Like [`wait_out_outages`](Self::wait_out_outages), but only once the replier has been [ready](Self::ready).
-    pub fn wait_out_later_outages(mut self) -> Self {
-        self.waits_once_ready = true;
-        self
     }
 
     /// Ends [`run`](Self::run) on this replier and all its clones, once the requests that have arrived are answered.
@@ -117,7 +102,7 @@ impl Replier {
     /// ```
     ///
     /// # Errors
-    /// `PERMISSION_DENIED`, `INVALID_NAME`, or if no node can be reached.
+    /// `PERMISSION_DENIED`, `INVALID_NAME`, or an outage beyond the [patience](Self::patience).
     pub async fn run<H, F, R, E>(&self, mut handler: H) -> Result<(), ClientError>
     where
         H: FnMut(Request) -> F,
@@ -134,8 +119,7 @@ impl Replier {
             if error.is_transport() {
                 self.router.suspect(&route.connection);
             }
-            let is_waited_out = self.current_patience().is_some() && is_outage(&error);
-            if !error.retryable() && !is_waited_out {
+            if !is_outage(&error) {
                 return Err(error);
             }
             debug!(name = self.name, %error, "connection of a replier ended");
@@ -148,17 +132,8 @@ impl Replier {
         Ok(())
     }
 
-    fn current_patience(&self) -> Option<Duration> {
-        if self.waits_once_ready && *self.is_ready.borrow() { Some(FOREVER) } else { self.patience }
-    }
-
     async fn route(&self) -> Result<Route, ClientError> {
-        match self.current_patience() {
-            Some(patience) => {
-                wait_out_for(patience, &self.name, || self.router.any_by(Deadline::after(OUTAGE_AFTER))).await
-            }
-            None => self.router.any_by(Deadline::after(self.router.retry().total)).await,
-        }
+        wait_out_for(self.patience, &self.name, || self.router.any_by(Deadline::after(OUTAGE_AFTER))).await
     }
 
     /// Answers requests at one node, until its stream ends.

@@ -353,6 +353,9 @@ impl Router {
         let view = self.view();
         self.links
             .retain(|address| self.is_bootstrap(address) || view.nodes.values().any(|node| node.address == address));
+        if outcome.is_ok() {
+            nodes.iter().filter(|node| !node.reachable).for_each(|node| self.links.doubt(&node.address));
+        }
         outcome
     }
 

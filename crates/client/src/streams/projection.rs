@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use crate::outage::wait_out;
+use crate::outage::{FOREVER, wait_out};
 use crate::{Client, ClientError, ReceivedMessage, RetryPolicy, Start, SubscriptionSpec};
 
 /// How long running handlers may take when a projection stops.
@@ -22,12 +22,12 @@ pub struct Projection {
     name: String,
     topic: String,
     concurrency: usize,
-    waits_out_outages: bool,
+    patience: Duration,
 }
 
 impl Projection {
     pub(crate) fn new(client: Client, name: String, topic: String) -> Self {
-        Self { client, name, topic, concurrency: 8, waits_out_outages: false }
+        Self { client, name, topic, concurrency: 8, patience: FOREVER }
     }
 
     /// Maximum number of streams whose events are handled at the same time. Default 8.
@@ -36,10 +36,24 @@ impl Projection {
         self
     }
 
-    /// Makes [`run`](Self::run) wait for the cluster however long it is unavailable, and log warnings.
-    pub fn wait_out_outages(mut self) -> Self {
-        self.waits_out_outages = true;
+    /// See [`SubscriberBuilder::patience`](crate::SubscriberBuilder::patience). By default, a projection waits out any
+    /// outage.
+    pub fn patience(mut self, timeout: Duration) -> Self {
+        self.patience = timeout.min(FOREVER);
         self
+    }
+
+    /// Removes the limit of [`patience`](Self::patience), which restores the default.
+    pub fn wait_out_outages(self) -> Self {
+        self.patience(FOREVER)
+    }
+
+    /// Creates the subscription if it is missing, for an application that consumes it with a subscriber of its own.
+    ///
+    /// # Errors
+    /// As [`run`](Self::run).
+    pub async fn create(&self) -> Result<(), ClientError> {
+        wait_out(self.patience == FOREVER, &self.name, || self.subscribe()).await
     }
 
     /// Calls `handler` for every event, in the order of each stream. Creates the subscription if it is missing.
@@ -69,14 +83,13 @@ impl Projection {
         E: Display,
     {
         let subscribed = async {
-            wait_out(self.waits_out_outages, &self.name, || self.subscribe()).await?;
-            let builder = self.client.subscriber(&self.name);
-            if self.waits_out_outages { builder.wait_out_outages() } else { builder }.build().await
+            self.create().await?;
+            self.client.subscriber(&self.name).patience(self.patience).build().await
         };
         let mut stop = std::pin::pin!(stop);
         let mut events = tokio::select! {
             events = subscribed => events?,
-            _ = &mut stop, if self.waits_out_outages => return Ok(()),
+            _ = &mut stop => return Ok(()),
         };
         tokio::select! {
             ended = events.run(self.concurrency, |delivery| handler(delivery.message.clone())) => ended?,
@@ -101,7 +114,6 @@ impl Projection {
         let maximum = Duration::from_secs(60);
         let spec = SubscriptionSpec {
             start: Some(Start::Earliest),
-            ordered: true,
             retry_policy: Some(RetryPolicy::Exponential { minimum, maximum, jitter_percent: None }),
             ..SubscriptionSpec::named(name, topic)
         };
@@ -109,8 +121,6 @@ impl Projection {
         if found.ordered {
             return Ok(());
         }
-        Err(ClientError::invalid_setting(format!(
-            "subscription {name:?} exists, and isn't an ordered subscription of topic {topic:?}"
-        )))
+        Err(ClientError::invalid_setting(format!("subscription {name:?} exists, and isn't ordered")))
     }
 }

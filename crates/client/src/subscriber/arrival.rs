@@ -14,6 +14,8 @@ pub(super) struct Arrival {
     pub(super) message: ReceivedMessage,
     pub(super) ack_id: DeliveryId,
     pub(super) attempt: u32,
+    pub(super) attempts_left: Option<u32>,
+    pub(super) run_alone: bool,
     pub(super) last_error: String,
     pub(super) order: pb::KeyOrder,
 }
@@ -36,7 +38,8 @@ impl Arrival {
         let mut next_id = ack_id.next_in_range();
         let attempt = first.delivery_attempt;
         let last_error = first.last_error;
-        each(Self { message, ack_id, attempt, last_error, order });
+        let attempts_left = first.attempts_left;
+        each(Self { message, ack_id, attempt, attempts_left, run_alone: first.run_alone, last_error, order });
 
         // Each following delivery is a first attempt, and has the next offset and the next ack id.
         for next in range.following {
@@ -59,7 +62,8 @@ impl Arrival {
                 envelope: None,
             };
             let order = pb::KeyOrder::Unspecified;
-            each(Self { message, ack_id, attempt: 1, last_error: String::new(), order });
+            let last_error = String::new();
+            each(Self { message, ack_id, attempt: 1, attempts_left, run_alone: false, last_error, order });
         }
 
         Ok(())

@@ -25,10 +25,12 @@ pub struct Delivery {
     pub message: ReceivedMessage,
     /// The delivery attempt, 1 for the first. A leader failure doesn't reset it.
     pub attempt: u32,
+    /// How many attempts may follow this one. With 0, a failure makes the message a dead letter. `None`: no limit.
+    pub attempts_left: Option<u32>,
     /// The error text of this message's last nack; empty if there is none.
     pub last_error: String,
-    /// Whether the previous attempt may have ended in a crash; see `crash_guard`.
-    pub(super) may_have_crashed: bool,
+    /// Whether an earlier attempt may have ended in a crash; see `crash_guard`.
+    pub(super) run_alone: bool,
     pub(super) number: DeliveryNumber,
     /// The ordering key's batch, in an ordered subscription.
     pub(super) batch: Option<Arc<Batch>>,
@@ -157,9 +159,6 @@ impl Delivery {
     }
 
     fn nack_with(self, pause: Option<Duration>, error: String) -> impl Future<Output = Result<Settled, ClientError>> {
-        if let Some(control) = self.control.as_ref().filter(|_| error.is_empty()) {
-            control.prefetch.silent_nacks.note(self.message.message_id, self.attempt);
-        }
         self.settle(move |number, answer| SubscriberCommand::Nack { number, pause, error, answer: Some(answer) })
     }
 

@@ -3,11 +3,15 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::in_flight::SubscriberCommand;
 use super::{Delivery, Subscriber};
 use crate::error::ClientError;
 use crate::outage::FOREVER;
+
+/// The time for a node to fill a window that was just enlarged for a batch.
+const FILL_TIME: Duration = Duration::from_millis(50);
 
 impl Subscriber {
     /// Returns up to `max_messages` deliveries as soon as there are any, or none after `timeout`. A batch is never
@@ -28,6 +32,14 @@ impl Subscriber {
     async fn next_batch(&mut self, max_messages: usize, timeout: Duration) -> Result<Vec<Delivery>, ClientError> {
         self.running.has_handlers.store(false, Ordering::Relaxed);
         let deadline = Instant::now() + timeout.min(FOREVER);
+        let earlier_size = self.running.batch_size.fetch_max(max_messages, Ordering::Relaxed);
+        if self.outstanding_messages.is_none() && max_messages > earlier_size.max(1) {
+            // Sending fails only if the worker has ended, which the next step reports.
+            let _ = self.control.send(SubscriberCommand::Resize);
+            if self.deliveries.len() < max_messages {
+                sleep_until(deadline.min(Instant::now() + FILL_TIME)).await;
+            }
+        }
         let mut batch = UnseenDeliveries(Vec::new());
         while batch.0.is_empty()
             && let Ok(first) = timeout_at(deadline, self.deliveries.recv()).await

@@ -53,6 +53,8 @@ pub(super) enum SubscriberCommand {
     },
     /// The application has taken prefetched deliveries, which now count as attempts.
     Taken,
+    /// The application has changed its concurrency or the size of its batches.
+    Resize,
     /// Extends a delivery's lease to `time` from now.
     Extend {
         number: DeliveryNumber,
@@ -109,6 +111,14 @@ pub(crate) struct DeliveryRef {
     pub(crate) ack_id: String,
 }
 
+/// An unanswered extension of a lease.
+pub(super) struct Extension {
+    /// The lease's end if the extension succeeds, counted from when it was sent.
+    pub(super) lease_end: Instant,
+    /// The reply channel, if the application requested the extension.
+    pub(super) answer: Option<Answer>,
+}
+
 /// The worker's state of a delivery that isn't settled yet.
 pub(super) struct InFlightDelivery {
     pub(super) ack_id: DeliveryId,
@@ -120,6 +130,9 @@ pub(super) struct InFlightDelivery {
     pub(super) batch: Option<Arc<Batch>>,
     pub(super) partition: u32,
     pub(super) since: Instant,
+    /// When the lease runs out by this client's clock.
+    pub(super) lease_end: Instant,
+    pub(super) attempts_left: Option<u32>,
     /// When the last automatic extension was sent.
     pub(super) extended_at: Option<Instant>,
     /// The end of the automatic extensions. `None` until the application handles the message.
@@ -127,15 +140,15 @@ pub(super) struct InFlightDelivery {
     /// Whether the lease has ended, or is left to expire.
     pub(super) is_lost: bool,
     pub(super) is_loss_logged: bool,
-    /// Whether the delivery was returned because the node recalled it. The nack that returned it isn't recorded in
-    /// `sent_action`.
+    /// Whether the delivery was returned because the node recalled it, or its lease ran out. The nack that returned
+    /// it isn't recorded in `sent_action`.
     pub(super) is_recalled: bool,
     /// Whether the lease outlasts its stream, because the partition has moved in a planned way.
     pub(super) is_kept: bool,
     /// The end of the lease that the application requested with `extend`.
     pub(super) keep_until: Option<Instant>,
-    /// The unanswered lease extensions, oldest first. Those that the application requested have a reply channel.
-    pub(super) extensions: VecDeque<Option<Answer>>,
+    /// The unanswered lease extensions, oldest first.
+    pub(super) extensions: VecDeque<Extension>,
     /// The ack or nack that was sent, if any.
     pub(super) sent_action: Option<pb::Action>,
     /// The nack that was sent, without its id. `None` also if the delivery was returned untouched.
@@ -162,6 +175,8 @@ impl InFlightDelivery {
             batch,
             partition,
             since,
+            lease_end: since,
+            attempts_left: None,
             extended_at: None,
             extend_until: None,
             is_lost: false,
@@ -194,7 +209,7 @@ impl InFlightDelivery {
     /// Answers all pending extensions with [`Settled::LeaseLost`].
     pub(super) fn lose_lease(&mut self) {
         self.is_lost = true;
-        for answer in self.extensions.drain(..).flatten() {
+        for answer in self.extensions.drain(..).filter_map(|extension| extension.answer) {
             let _ = answer.send(Ok(Settled::LeaseLost));
         }
     }

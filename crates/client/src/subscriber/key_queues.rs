@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use super::batch::Batch;
 use super::in_flight::DeliveryNumber;
-use super::{Delivery, Subscriber, SubscriberControl};
+use super::{Delivery, Subscriber};
 use crate::error::ClientError;
 
 /// Queues the messages whose ordering key has a running handler.
@@ -16,8 +16,6 @@ pub(super) struct KeyQueues {
     /// The queues, by [`Batch::key_id`].
     queues: BTreeMap<DeliveryNumber, KeyQueue>,
     count: usize,
-    /// Maximum number of waiting messages. Further ones are released, so that busy keys don't use up the credit.
-    waiting_max: usize,
     finished: (mpsc::UnboundedSender<DeliveryNumber>, mpsc::UnboundedReceiver<DeliveryNumber>),
 }
 
@@ -42,8 +40,8 @@ impl Drop for KeyGuard {
 }
 
 impl KeyQueues {
-    pub(super) fn new(waiting_max: usize) -> Self {
-        Self { queues: BTreeMap::new(), count: 0, waiting_max, finished: mpsc::unbounded_channel() }
+    pub(super) fn new() -> Self {
+        Self { queues: BTreeMap::new(), count: 0, finished: mpsc::unbounded_channel() }
     }
 
     /// Waits for the next message that can be handled. The caller must mark it as taken.
@@ -65,7 +63,7 @@ impl KeyQueues {
             };
             let delivery = match event {
                 Either::Left(key_id) => self.next_of(key_id, subscriber.control.is_paused()),
-                Either::Right(Some(Ok(delivery))) => self.admit(delivery, &subscriber.control),
+                Either::Right(Some(Ok(delivery))) => self.admit(delivery, subscriber),
                 Either::Right(Some(Err(error))) => return Some(Err(error)),
                 Either::Right(None) => return None,
             };
@@ -77,7 +75,7 @@ impl KeyQueues {
     }
 
     /// Returns the delivery if it can be handled now. Otherwise queues it, or releases it if the queues are full.
-    fn admit(&mut self, delivery: Delivery, control: &SubscriberControl) -> Option<Delivery> {
+    fn admit(&mut self, delivery: Delivery, subscriber: &Subscriber) -> Option<Delivery> {
         if !delivery.is_valid() {
             delivery.release();
             return None;
@@ -91,8 +89,9 @@ impl KeyQueues {
         // The first message of a new batch is queued even beyond the limit. If it were released, the node would deliver
         // it again at once.
         let newest = queue.waiting.back().and_then(|last| last.batch.as_ref()).unwrap_or(&queue.batch);
-        let has_room = self.count < self.waiting_max || !Arc::ptr_eq(newest, &batch);
-        if has_room && delivery.mark_taken(control) {
+        // Busy keys get only half of the window, so that other keys can still arrive.
+        let has_room = self.count < subscriber.window() / 2 || !Arc::ptr_eq(newest, &batch);
+        if has_room && delivery.mark_taken(&subscriber.control) {
             self.count += 1;
             queue.waiting.push_back(delivery);
         } else {

@@ -20,6 +20,11 @@ impl LeaseWatch {
     pub(crate) fn is_lost(&self) -> bool {
         self.0.as_ref().is_some_and(|run| run.is_lease_lost())
     }
+
+    /// Whether the handler has learned that it is overdue, so that it may have returned without doing its work.
+    pub(crate) fn may_have_quit(&self) -> bool {
+        self.0.as_ref().is_some_and(|run| run.slot.may_have_quit())
+    }
 }
 
 impl fmt::Debug for LeaseWatch {

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rustc_hash::FxHashSet;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 use super::batch::Batch;
-use super::crash_guard::SilentNacks;
 use super::in_flight::{DeliveryNumber, SubscriberCommand};
 
 /// The boundary between taken and prefetched deliveries, shared by the subscriber and its worker. The application takes
@@ -20,7 +20,6 @@ pub(super) struct PrefetchTracker {
     /// sent meanwhile.
     notified: AtomicBool,
     state: Mutex<State>,
-    pub(super) silent_nacks: SilentNacks,
 }
 
 #[derive(Debug, Default)]
@@ -33,13 +32,17 @@ struct State {
     returned: DeliveryNumber,
     /// The in-flight deliveries that have lost their leases.
     lost: FxHashSet<DeliveryNumber>,
+    /// When the first lease of a prefetched delivery runs out. From then on, no delivery can be taken.
+    starts_until: Option<Instant>,
 }
 
 impl PrefetchTracker {
-    /// Marks a delivery as taken. Returns false if the subscriber is paused or the delivery was returned or lost.
+    /// Marks a delivery as taken. Returns false if the subscriber is paused or the delivery was returned, or its
+    /// lease may be lost.
     pub(super) fn take(&self, number: DeliveryNumber) -> bool {
         let mut state = self.state();
-        let may = !state.paused && number >= state.returned && !state.lost.contains(&number);
+        let is_in_time = state.starts_until.is_none_or(|until| Instant::now() < until);
+        let may = is_in_time && !state.paused && number >= state.returned && !state.lost.contains(&number);
         if may {
             state.taken = state.taken.max(number.next());
         }
@@ -54,6 +57,16 @@ impl PrefetchTracker {
             state.lost.insert(number);
         }
         !has_started
+    }
+
+    pub(super) fn allow_starts_until(&self, until: Option<Instant>) {
+        self.state().starts_until = until;
+    }
+
+    /// Like [`PrefetchTracker::allow_starts_until`], but never allows more time than before.
+    pub(super) fn forbid_starts_from(&self, time: Instant) {
+        let mut state = self.state();
+        state.starts_until = Some(state.starts_until.map_or(time, |until| until.min(time)));
     }
 
     pub(super) fn mark_lost(&self, number: DeliveryNumber) {

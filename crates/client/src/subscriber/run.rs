@@ -1,6 +1,5 @@
 //! [`Subscriber::run`]: a handler for every message, several at a time.
 
-use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,18 +8,17 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
 
 use super::in_flight::SubscriberCommand;
 use super::key_queues::{KeyGuard, KeyQueues};
 use super::slot::Occupancy;
-use super::{Delivery, Settled, Subscriber};
+use super::{Delivery, HandlerError, Settled, Subscriber};
 use crate::error::ClientError;
 
 impl Subscriber {
     /// Calls `handler` for every message, at most `concurrency` at a time, each in its own task. `Ok` acknowledges the
-    /// message. An error or a panic nacks it with the error's text, as [`Delivery::nack`] does. If the handler settles
-    /// the delivery itself, its result is ignored.
+    /// message. An error or a panic nacks it with the error's text, as [`Delivery::nack`] does. A [`HandlerError`] can
+    /// choose the retry. If the handler settles the delivery itself, its result is ignored.
     ///
     /// In an ordered subscription, the next message of a key is handled only after the previous one succeeded. If that
     /// one fails, both are redelivered.
@@ -53,7 +51,7 @@ impl Subscriber {
     where
         H: FnMut(Delivery) -> F,
         F: Future<Output = Result<(), E>> + Send + 'static,
-        E: Display,
+        E: Into<HandlerError>,
     {
         if concurrency == 0 {
             return Err(ClientError::invalid_setting("concurrency is 0; it must be at least 1"));
@@ -61,11 +59,10 @@ impl Subscriber {
 
         self.running.has_handlers.store(true, Ordering::Relaxed);
         self.running.concurrency.store(concurrency, Ordering::Relaxed);
-        let stop = CancellationToken::new();
-        tokio::spawn(stop.clone().run_until_cancelled_owned(self.crash_guard.follow_policy()));
-        let _ends_task = stop.drop_guard();
+        // Sending fails only if the worker has ended, which the first delivery reports.
+        let _ = self.control.send(SubscriberCommand::Resize);
 
-        let key_queues = KeyQueues::new(self.outstanding_messages / 2);
+        let key_queues = KeyQueues::new();
         let limit = self.handler_timeout;
         let mut dispatcher = Dispatcher { subscriber: self, concurrency, key_queues, candidate: None };
         // The deliveries whose handlers wait until the node knows that they start; see `crash_guard`.
@@ -166,20 +163,20 @@ struct Work {
 enum Stage {
     Waiting,
     Started,
-    Ended(Result<(), String>),
+    Ended(Result<(), HandlerError>),
 }
 
 impl Work {
     fn start<F, E>(mut self, delivery: Delivery, handler: &mut impl FnMut(Delivery) -> F, limit: Option<Duration>)
     where
         F: Future<Output = Result<(), E>> + Send + 'static,
-        E: Display,
+        E: Into<HandlerError>,
     {
         self.stage = Stage::Started;
         #[cfg(feature = "otel")]
-        let span = crate::otel::process(&delivery.message);
+        let span = crate::otel::process(&delivery.message, &self.place.run.attempt);
         let handled = handler(delivery);
-        let handled = async move { handled.await.map_err(|error| format!("{error:#}")) };
+        let handled = async move { handled.await.map_err(E::into) };
         let handled = match limit {
             None => handled.left_future(),
             Some(limit) => within(limit, handled).boxed().right_future(),
@@ -195,7 +192,7 @@ impl Work {
         run.task.get_or_init(|| (task.abort_handle(), Instant::now()));
     }
 
-    fn end(mut self, outcome: Result<(), String>) {
+    fn end(mut self, outcome: Result<(), HandlerError>) {
         self.stage = Stage::Ended(outcome);
     }
 }
@@ -204,13 +201,13 @@ impl Drop for Work {
     fn drop(&mut self) {
         let run = &self.place.run;
         let number = run.number;
-        match &mut self.stage {
+        match std::mem::replace(&mut self.stage, Stage::Started) {
             Stage::Waiting => run.settle(SubscriberCommand::Release { number, answer: None }),
-            Stage::Started if std::thread::panicking() => run.fail("the handler panicked".to_owned()),
-            Stage::Started => run.fail("the handler was stopped".to_owned()),
-            Stage::Ended(Ok(())) if run.slot.may_have_quit() => run.fail("the handler outlasted its lease".to_owned()),
+            Stage::Started if std::thread::panicking() => run.fail("the handler panicked"),
+            Stage::Started => run.fail("the handler was stopped"),
+            Stage::Ended(Ok(())) if run.slot.may_have_quit() => run.fail("the handler outlasted its lease"),
             Stage::Ended(Ok(())) => run.settle(SubscriberCommand::Ack { number, answer: None }),
-            Stage::Ended(Err(error)) => run.fail(std::mem::take(error)),
+            Stage::Ended(Err(error)) => run.fail(error),
         }
     }
 }

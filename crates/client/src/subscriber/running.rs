@@ -10,15 +10,15 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use quorate_types::MessageId;
 use rustc_hash::FxHashMap;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use tracing::warn;
 
+use super::attempt::{HandlerAttempt, SubscriberNames};
 use super::batch::Batch;
 use super::in_flight::{DeliveryNumber, SubscriberCommand};
 use super::slot::SlotState;
-use super::{Delivery, Settled, SubscriberControl};
+use super::{Delivery, HandlerError, Settled, SubscriberControl};
 
 /// The error text of a redelivery that has used up its time while it waited for the handler of an earlier attempt.
 pub(super) const STILL_RUNNING: &str = "the handler of an earlier attempt is still running";
@@ -26,6 +26,7 @@ pub(super) const STILL_RUNNING: &str = "the handler of an earlier attempt is sti
 /// The running handlers of a subscriber. The subscriber, its worker and the handlers' tasks share this value.
 #[derive(Debug, Default)]
 pub(super) struct Running {
+    names: Arc<SubscriberNames>,
     runs: Mutex<FxHashMap<MessageId, Arc<HandlerRun>>>,
     /// The number of runs that hold a slot.
     count: AtomicUsize,
@@ -33,6 +34,10 @@ pub(super) struct Running {
     overdue: AtomicUsize,
     /// The number of slots, as given to `Subscriber::run`.
     pub(super) concurrency: AtomicUsize,
+    /// The most messages that `Subscriber::fetch` was asked for.
+    pub(super) batch_size: AtomicUsize,
+    /// The present size of the default prefetch window.
+    pub(super) window: AtomicUsize,
     /// See `SubscriberBuilder::spare_slots`.
     pub(super) spare_slots: AtomicUsize,
     /// Notified when a run has ended, or has given up its slot.
@@ -50,10 +55,9 @@ pub(super) struct Running {
 /// One call of the handler.
 #[derive(Debug)]
 pub(super) struct HandlerRun {
-    pub(super) message_id: MessageId,
+    pub(super) attempt: HandlerAttempt,
     /// The delivery that the handler got.
     pub(super) number: DeliveryNumber,
-    pub(super) attempt: u32,
     generation: u32,
     batch: Option<Arc<Batch>>,
     pub(super) control: SubscriberControl,
@@ -78,6 +82,10 @@ struct RunState {
 }
 
 impl Running {
+    pub(super) fn new(names: SubscriberNames, spare_slots: u32) -> Self {
+        Self { names: Arc::new(names), spare_slots: AtomicUsize::new(spare_slots as usize), ..Self::default() }
+    }
+
     pub(super) fn slots_in_use(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }
@@ -111,9 +119,8 @@ impl Running {
     pub(super) fn begin(&self, mut delivery: Delivery) -> Option<(Delivery, Arc<HandlerRun>)> {
         let message_id = delivery.message.message_id;
         let run = Arc::new(HandlerRun {
-            message_id,
+            attempt: HandlerAttempt::of(&delivery, &self.names),
             number: delivery.number,
-            attempt: delivery.attempt,
             generation: delivery.generation,
             batch: delivery.batch.clone(),
             control: delivery.control.clone()?,
@@ -146,7 +153,7 @@ impl Running {
 
     /// Lets the next delivery of a run's message start a run of its own.
     pub(super) fn forget(&self, run: &HandlerRun) {
-        if let Entry::Occupied(found) = lock(&self.runs).entry(run.message_id)
+        if let Entry::Occupied(found) = lock(&self.runs).entry(run.attempt.message_id)
             && std::ptr::eq(&**found.get(), run)
         {
             found.remove();
@@ -207,13 +214,6 @@ impl HandlerRun {
         }
     }
 
-    /// Returns the attempt number of a delivery that [`HandlerRun::newest`] has returned. If the run has adopted
-    /// another redelivery since then, returns the attempt with which the run began, so that the new redelivery doesn't
-    /// seem to have used up its time.
-    pub(super) fn attempt_of(&self, delivery: DeliveryNumber) -> u32 {
-        lock(&self.state).redelivery.as_ref().filter(|it| it.number == delivery).map_or(self.attempt, |it| it.attempt)
-    }
-
     /// Has the handler's future dropped at its next `.await`, which ends the run. A handler that blocks its thread
     /// keeps its key until then, and may still succeed. Returns false if the run is already cancelled or settled.
     pub(super) fn cancel(&self) -> bool {
@@ -252,7 +252,7 @@ impl HandlerRun {
         if let Nack { error, .. } | DeadLetter { error, .. } = &command
             && !self.slot.is_error_logged()
         {
-            warn!(message_id = %self.message_id, attempt = self.attempt, error, "an attempt failed");
+            self.attempt.log_failure(error, matches!(command, DeadLetter { .. }));
         }
         let transacted = state.transacted;
         let is_nack = matches!(command, Nack { .. });
@@ -262,7 +262,7 @@ impl HandlerRun {
                 // have ignored that. Acknowledging the redelivery would then lose the transaction's messages.
                 && transacted.is_none_or(|number| number == redelivery.number)
                 // A nack applies only to a redelivery of the same attempt, so that one run never costs two attempts.
-                && (!is_nack || redelivery.attempt == self.attempt)
+                && (!is_nack || redelivery.attempt == self.attempt.number)
         });
         let Some(mut redelivery) = redelivery else {
             state.settled = Some(self.number);
@@ -282,14 +282,20 @@ impl HandlerRun {
     pub(super) fn fail_redelivery(&self, is_overdue: impl Fn(DeliveryNumber) -> bool) {
         let Some(mut redelivery) = lock(&self.state).redelivery.take_if(|it| is_overdue(it.number)) else { return };
         let error = STILL_RUNNING.to_owned();
-        warn!(message_id = %self.message_id, attempt = redelivery.attempt, error, "an attempt failed");
+        self.attempt.repeated_by(&redelivery).log_failure(&error, false);
         redelivery.send_command(|number| SubscriberCommand::Nack { number, pause: None, error, answer: None });
     }
 
     /// Fails the attempt, and so asks work that outlives the handler's future to stop.
-    pub(super) fn fail(&self, error: String) {
+    pub(super) fn fail(&self, error: impl Into<HandlerError>) {
         self.slot.mark_overdue();
-        self.settle(SubscriberCommand::Nack { number: self.number, pause: None, error, answer: None });
+        let number = self.number;
+        let HandlerError { text: error, is_permanent, retry_after: pause } = error.into();
+        self.settle(if is_permanent {
+            SubscriberCommand::DeadLetter { number, error, answer: oneshot::channel().0 }
+        } else {
+            SubscriberCommand::Nack { number, pause, error, answer: None }
+        });
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::attempt::HandlerAttempt;
 use super::in_flight::SubscriberCommand;
 use super::key_queues::KeyGuard;
 use super::running::{HandlerRun, Running};
@@ -70,6 +71,12 @@ impl HandlerSlot {
         slot.0.running.has_detached_work.store(true, Ordering::Relaxed);
         slot.set_cancellable(false);
         Some(slot)
+    }
+
+    /// The handler's attempt, for work that writes its own logs or spans.
+    #[must_use]
+    pub fn attempt(&self) -> &HandlerAttempt {
+        &self.0.run.attempt
     }
 
     /// Says whether the work ends soon after the handler's future is dropped. By default it doesn't, so beyond

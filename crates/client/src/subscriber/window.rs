@@ -11,6 +11,11 @@ const SHORT_AT_MAX: pb::Credit = pb::Credit { messages: 256, bytes: 4 << 20, tak
 
 #[derive(Debug)]
 pub(super) struct Window {
+    mode: RoutingMode,
+    /// The number of messages that the stream should have in flight at most.
+    size: u32,
+    /// The credit for messages that is in use: unspent at the node, or spent and not withheld since.
+    issued: u32,
     /// Once the node has spent this much credit on deliveries, it may soon have none left. The credit of settled
     /// messages is then granted again without waiting for the next request.
     short_at: pb::Credit,
@@ -22,11 +27,36 @@ pub(super) struct Window {
 
 impl Window {
     pub(super) fn new(size: pb::Credit, mode: RoutingMode) -> Self {
+        let mut window = Self {
+            mode,
+            size: size.messages,
+            issued: size.messages,
+            short_at: pb::Credit::default(),
+            spent: pb::Credit::default(),
+            freed: pb::Credit::default(),
+        };
+        if mode == RoutingMode::Direct {
+            window.short_at.bytes = SHORT_AT_MAX.bytes.min(size.bytes / 4);
+        }
+        window.resize(size.messages);
+        window
+    }
+
+    pub(super) fn size(&self) -> u32 {
+        self.size
+    }
+
+    /// The next grant enlarges the window. It shrinks as messages are settled, because credit can't be revoked.
+    pub(super) fn resize(&mut self, messages: u32) {
+        self.size = messages;
         // A forwarding node splits the credit among the leaders, so it may run short at any time.
-        let size = if mode == RoutingMode::Direct { size } else { pb::Credit::default() };
-        let messages = SHORT_AT_MAX.messages.min(size.messages / 4);
-        let short_at = pb::Credit { messages, bytes: SHORT_AT_MAX.bytes.min(size.bytes / 4), taken: 0, ends: false };
-        Self { short_at, spent: pb::Credit::default(), freed: pb::Credit::default() }
+        if self.mode == RoutingMode::Direct {
+            self.short_at.messages = SHORT_AT_MAX.messages.min(messages / 4);
+        }
+    }
+
+    pub(super) fn is_shrinking(&self) -> bool {
+        self.issued > self.size
     }
 
     /// Records a delivery.
@@ -45,12 +75,15 @@ impl Window {
     /// short.
     pub(super) fn grant(&mut self, is_sending: bool) -> pb::Credit {
         let is_short = self.spent.messages >= self.short_at.messages || self.spent.bytes >= self.short_at.bytes;
-        if !is_sending && !is_short {
+        if !is_sending && !is_short && self.issued >= self.size {
             return pb::Credit::default();
         }
         self.spent.messages -= self.freed.messages;
         self.spent.bytes -= self.freed.bytes;
-        std::mem::take(&mut self.freed)
+        let freed = std::mem::take(&mut self.freed);
+        let in_use = self.issued.saturating_sub(freed.messages);
+        self.issued = in_use.max(self.size);
+        pb::Credit { messages: self.issued - in_use, ..freed }
     }
 }
 
@@ -84,6 +117,20 @@ mod tests {
         for size in [credit(1, 1_000), credit(7, 1_000), credit(100, 1), credit(100, 40)] {
             assert_eq!(with_one_freed(size).grant(false), credit(1, 10), "{size:?}");
         }
+    }
+
+    #[test]
+    fn a_window_grows_at_once_and_shrinks_as_messages_are_settled() {
+        let mut window = Window::new(credit(4, 1_000), RoutingMode::Direct);
+        window.resize(6);
+        assert_eq!(window.grant(false), credit(2, 0));
+        window.resize(4);
+        let mut settle_one = || {
+            window.spend(10);
+            window.free(10);
+            window.grant(true)
+        };
+        assert_eq!([settle_one(), settle_one(), settle_one()], [credit(0, 10), credit(0, 10), credit(1, 10)]);
     }
 
     #[test]

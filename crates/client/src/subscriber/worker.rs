@@ -8,9 +8,11 @@ mod leases;
 mod overdue;
 mod pause;
 mod recalls;
+mod runout;
 mod settlements;
+mod sizing;
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -29,13 +31,13 @@ use super::ack_ids::DeliveryId;
 use super::arrival::Arrival;
 use super::batch::Batches;
 use super::in_flight::{DeliveryNumber, InFlightDelivery, SubscriberCommand};
+use super::pace::{Pace, WINDOW_MAX};
 use super::prefetch::SubscriberControl;
 use super::running::Running;
 use super::stream::{StreamEvent, SubscribeStream};
 use crate::error::{Cause, ClientError};
-use crate::message::ReceivedMessage;
 use crate::outage::{OUTAGE_AFTER, OutageLog};
-use crate::routing::{Assignment, Router, StreamId, TopicRef};
+use crate::routing::{Assignment, PartitionState, Router, StreamId, TopicRef};
 
 /// Capacity of the channel from the streams to the worker.
 const EVENTS_MAX: usize = 8;
@@ -47,13 +49,12 @@ pub(super) struct WorkerSettings {
     pub(super) topic: TopicRef,
     pub(super) partitions: u32,
     pub(super) ack_deadline: Duration,
-    pub(super) outstanding_messages: u32,
+    /// `None`: the window follows the application's speed.
+    pub(super) outstanding_messages: Option<u32>,
     pub(super) outstanding_bytes: u64,
     pub(super) extend_for: Duration,
     /// Whether `extend_for` comes from `handler_timeout`, so that a handler is cancelled when that time has passed.
     pub(super) cancels_handlers: bool,
-    /// The subscription's limit on attempts, or 0 without one. The crash guard keeps it up to date.
-    pub(super) attempts_max: Arc<AtomicU32>,
     pub(super) leader_timeout: Duration,
 }
 
@@ -77,6 +78,9 @@ pub(super) struct Worker {
     /// For each partition, the offset that follows the highest offset delivered so far.
     delivered_ends: Vec<u64>,
     lease_check: LeaseCheck,
+    /// Until then, deliveries may be as old as the last freeze of this process; see `runout`.
+    draining_until: Option<Instant>,
+    pace: Pace,
     /// Until then the worker lets commands accumulate; see `Worker::collects_acks`.
     collecting_until: Option<Instant>,
     outage_log: OutageLog,
@@ -119,6 +123,8 @@ impl Worker {
             running,
             delivered_ends: Vec::new(),
             lease_check: LeaseCheck::new(Instant::now()),
+            draining_until: None,
+            pace: Pace::default(),
             collecting_until: None,
             outage_log: OutageLog::default(),
             awaited: None,
@@ -222,12 +228,12 @@ impl Worker {
         }
         let topic = &self.settings.topic;
         let due = self.assignment.due(|_| Some(()), |router, partition, _| router.partition(topic, partition));
-        let streams = u32::try_from(self.assignment.stream_count() + due.len()).unwrap_or(u32::MAX).max(1);
+        let streams = self.assignment.stream_count() + due.len();
         for (route, (), partitions) in due {
             let credit = pb::Credit {
                 taken: 0,
-                messages: (self.settings.outstanding_messages / streams).max(1),
-                bytes: (self.settings.outstanding_bytes / u64::from(streams)).max(1),
+                messages: self.credit_per_stream(streams, self.control.prefetch.done_upto()),
+                bytes: (self.settings.outstanding_bytes / streams as u64).max(1),
                 ends: false,
             };
             let subscription = self.settings.subscription.clone();
@@ -282,10 +288,15 @@ impl Worker {
     fn receive(&mut self, stream: StreamId, ranges: Vec<pb::DeliveryRange>) -> Result<(), ClientError> {
         let topic = Arc::clone(&self.settings.topic.name);
         let now = Instant::now();
+        let lease_end = self.lease_arrivals(now);
         let mut unwanted = Vec::new();
         for range in ranges {
             Arrival::unpack(&topic, range, |arrival| {
-                if self.wants(&arrival) { self.deliver(stream, arrival, now) } else { unwanted.push(arrival) }
+                if self.wants(&arrival) {
+                    self.deliver(stream, arrival, now, lease_end)
+                } else {
+                    unwanted.push(arrival)
+                }
             })?;
         }
         if self.is_paused() {
@@ -296,8 +307,8 @@ impl Worker {
 
     /// Records a delivery as in flight, and passes it to the application or to the handler that already has its
     /// message.
-    fn deliver(&mut self, stream: StreamId, arrival: Arrival, now: Instant) {
-        let Arrival { message, ack_id, attempt, last_error, order } = arrival;
+    fn deliver(&mut self, stream: StreamId, arrival: Arrival, now: Instant, lease_end: Instant) {
+        let Arrival { message, ack_id, attempt, attempts_left, run_alone, last_error, order } = arrival;
         if !self.assignment.is_open(stream) {
             return;
         }
@@ -305,9 +316,7 @@ impl Worker {
         let state = self.assignment.partition(message.partition);
         let is_assigned = state.is_some();
         let is_late = state.as_ref().is_some_and(|state| state.stream != Some(stream));
-        if let Some(state) = state {
-            state.record_success();
-        }
+        state.into_iter().for_each(PartitionState::record_success);
         let may_be_running = is_assigned && self.may_be_repeated(message.partition, message.offset);
 
         let number = self.next_number;
@@ -318,29 +327,30 @@ impl Worker {
         let stream_open = Arc::clone(&from.stream_open);
 
         let batch = self.batches.of(number, message.partition, &message.ordering_key, order);
-        let mut entry = InFlightDelivery::new(ack_id.clone(), stream, message.partition, bytes, batch.clone(), now);
+        let entry = InFlightDelivery::new(ack_id.clone(), stream, message.partition, bytes, batch.clone(), now);
+        let mut entry = InFlightDelivery { lease_end, attempts_left, ..entry };
         if is_late {
             // The partition has moved to another stream, whose leader will redeliver the message.
             entry.revoke(number, &self.control.prefetch);
         }
         self.in_flight.insert(number, entry);
+        self.pace.arrived(now);
         let generation = ack_id.generation();
         self.by_ack_id.insert(ack_id, number);
 
-        let control = Some(self.control.clone());
-        let may_have_crashed = self.note_sign_of_crash(number, &message, attempt, &last_error);
-        let run = None;
+        self.note_sign_of_crash(number, run_alone);
         let delivery = Delivery {
             message,
             attempt,
+            attempts_left,
             last_error,
-            may_have_crashed,
+            run_alone,
             number,
             batch,
             stream_open,
-            control,
+            control: Some(self.control.clone()),
             generation,
-            run,
+            run: None,
         };
 
         // A running handler can adopt only the first message of an ordering key's batch. A later message must be
@@ -358,17 +368,13 @@ impl Worker {
         }
     }
 
-    /// If the previous attempt of a delivery may have ended in a crash, marks the following deliveries as suspect, and
-    /// returns true.
-    fn note_sign_of_crash(&self, number: DeliveryNumber, message: &ReceivedMessage, attempt: u32, error: &str) -> bool {
-        let may_have_crashed = self.control.prefetch.silent_nacks.may_have_crashed(message.message_id, attempt, error);
-        if may_have_crashed {
-            // The message that caused the crash is among those that the crashed process had prefetched, so the next
-            // `outstanding_messages` deliveries are suspect.
-            let until = number.0 + u64::from(self.settings.outstanding_messages);
+    /// If an earlier attempt of a delivery may have ended in a crash, marks the following deliveries as suspect.
+    fn note_sign_of_crash(&self, number: DeliveryNumber, run_alone: bool) {
+        if run_alone {
+            // The message that caused the crash is among those that the crashed process had prefetched.
+            let until = number.0 + u64::from(self.settings.outstanding_messages.unwrap_or(WINDOW_MAX));
             self.running.suspect_until.store(until, Ordering::Relaxed);
         }
-        may_have_crashed
     }
 
     /// Records that the message at `offset` was delivered. Returns false if this is certainly its first delivery to
@@ -385,6 +391,7 @@ impl Worker {
     fn flush_streams(&mut self) {
         let done = self.control.prefetch.done_upto();
         let is_fetching = self.is_fetching();
+        self.resize_windows(done);
         self.assignment.streams_mut().for_each(|stream| stream.flush(done, is_fetching));
     }
 

@@ -325,3 +325,42 @@ async fn a_timeout_at_a_full_queue_is_reported_as_queue_full() {
     assert_eq!((error.reason(), error.is_unknown()), ("QUEUE_FULL", false));
     assert_eq!(publisher.take_failure(), None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_buffered_message_is_stored_past_a_failed_one_of_its_key() {
+    for batch_records in [1, 2] {
+        let cluster = FakeCluster::start(1, 1);
+        let publisher = cluster.client(&[1]).publisher(TOPIC).batch_records(batch_records).build().await.unwrap();
+        let message = |data: String| Message::new(data.clone()).ordering_key(&data[..1]);
+        let others = Vec::from_iter((0..10).map(|number| format!("b{number}")));
+        let mixed = others.iter().flat_map(|other| ["a".to_owned(), other.clone()]);
+        cluster.fail_next(&[Fault::Refuse(Reason::PermissionDenied)]);
+        let outcomes = publisher.publish_all(["a".to_owned()].into_iter().chain(mixed).map(message)).await;
+        assert_eq!(outcomes[19].as_ref().unwrap_err().reason(), "KEY_PAUSED");
+        assert_eq!(cluster.contents(0), others);
+        assert_eq!(publisher.flush().await.failed, 11);
+        publisher.publish(message("a".to_owned())).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_a_client_sends_its_buffers_and_returns_only_a_failure_that_nobody_has_seen() {
+    for is_seen in [false, true] {
+        let cluster = FakeCluster::start(1, 1);
+        let client = cluster.client(&[1]);
+        let build = async || client.publisher(TOPIC).build().await.unwrap();
+        cluster.fail_next(&[Fault::Refuse(Reason::PermissionDenied)]);
+        let receipt = build().await.send(Message::new("lost")).await.unwrap();
+        if is_seen {
+            receipt.await.unwrap_err();
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let publisher = build().await;
+        drop(publisher.send(Message::new("buffered")).await.unwrap());
+
+        let failure = client.close().await.err();
+        assert_eq!(failure.as_ref().map(PublishError::reason), (!is_seen).then_some("PERMISSION_DENIED"));
+        assert_eq!(cluster.contents(0), ["buffered"]);
+        assert_eq!(publisher.send(Message::new("late")).await.unwrap_err().reason(), "CLIENT_CLOSED");
+    }
+}

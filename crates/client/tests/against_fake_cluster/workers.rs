@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use quorate_client::{DeadLetterPolicy, Delivery, Message, SubscriberBuilder, SubscriptionSpec};
+use quorate_client::{DeadLetterPolicy, Delivery, HandlerError, Message, SubscriberBuilder, SubscriptionSpec};
 use quorate_proto::v1::subscribe_request::Request;
 use tokio::time::{sleep, timeout};
 
@@ -229,9 +229,9 @@ async fn subscribers_and_repliers_wait_out_outages_at_their_start_and_later() {
         cluster.show(1);
         sleep(10 * SECOND).await;
     };
-    let replier = cluster.client(&[1]).replier("echo").wait_out_outages();
+    let replier = cluster.client(&[1]).replier("echo");
     tokio::spawn(async move { replier.run(|_| async { Ok::<_, String>("") }).await });
-    tokio::spawn(async { builder.wait_out_outages().build().await?.run(1, |_| async { Ok::<_, String>(()) }).await });
+    tokio::spawn(async { builder.build().await?.run(1, |_| async { Ok::<_, String>(()) }).await });
     for round in 1..=2 {
         outage().await;
         cluster.client(&[1]).publisher(TOPIC).build().await.unwrap().publish(Message::new("0")).await.unwrap();
@@ -260,4 +260,88 @@ async fn a_failed_handler_nacks_the_redelivery_of_its_message_only_if_that_has_t
         cluster.kill(1);
         assert_eq!((&*worker.await.unwrap(), cluster.failures().len()), ("+0", failures));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_chooses_its_retry_and_sees_the_attempts_left() {
+    let (cluster, builder) = queue(&[0, 0]).await;
+    let handler = |job: Delivery| async move {
+        let text = format!("{:?} left", job.attempts_left);
+        Err::<(), _>(match job.message.offset {
+            0 => HandlerError::retry_after(90 * SECOND, text),
+            _ => HandlerError::permanent(text),
+        })
+    };
+    timeout(SECOND, builder.build().await.unwrap().run(1, handler)).await.unwrap_err();
+    let failures = cluster.failures();
+    let choices = failures.iter().map(|nack| (nack.pause.map(|pause| pause.seconds), nack.dead_letter, &*nack.error));
+    assert_eq!(Vec::from_iter(choices), [(Some(90), false, "Some(2) left"), (None, true, "Some(2) left")]);
+}
+
+fn granted(cluster: &FakeCluster) -> u32 {
+    let credit = |request| match request {
+        Request::Open(open) => open.credit.unwrap().messages,
+        Request::Credit(credit) => credit.messages,
+        _ => 0,
+    };
+    cluster.subscriber_requests().into_iter().map(credit).sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_worker_prefetches_four_times_its_concurrency() {
+    let (cluster, builder) = queue(&[50; 3]).await;
+    tokio::spawn(work(builder, 2));
+    sleep(10 * SECOND).await;
+    assert_eq!(granted(&cluster), 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_that_an_iterating_application_holds_do_not_use_up_its_window() {
+    let (cluster, builder) = queue(&[0; 4]).await;
+    let mut subscriber = builder.build().await.unwrap();
+    let _held: Vec<_> = subscriber.by_ref().take(4).collect().await;
+    sleep(SECOND).await;
+    assert_eq!(granted(&cluster), 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_that_slows_down_returns_what_it_has_prefetched_beyond_its_window() {
+    let jobs = [[0; 100], [50; 100]].concat();
+    let (cluster, builder) = queue(&jobs).await;
+    tokio::spawn(work(builder, 1));
+    sleep(5 * SECOND).await;
+    let returned = |request| if let Request::Nack(nack) = request { nack.ack_ids.len() } else { 0 };
+    assert_eq!(cluster.subscriber_requests().into_iter().map(returned).sum::<usize>(), 99);
+    assert_eq!(cluster.failures(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_freeze_no_message_starts_whose_lease_has_run_out() {
+    for is_ordered in [false, true] {
+        let (cluster, builder) = queue(&[1, 1, 1]).await;
+        if is_ordered {
+            cluster.order_deliveries();
+        }
+        let worker = tokio::spawn(work(builder, 1));
+        sleep(SECOND / 2).await;
+        // No task runs while the clock jumps.
+        tokio::time::advance(7 * SECOND).await;
+        assert_eq!(worker.await.unwrap(), "+0 -0");
+        assert_eq!(cluster.failures(), []);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscribers_and_repliers_leave_a_frozen_node_before_its_keepalive_fails() {
+    let (cluster, builder) = queue(&[]).await;
+    let publisher = cluster.client(&[2]).publisher(TOPIC).build().await.unwrap();
+    let replier = cluster.client(&[1]).replier("echo");
+    tokio::spawn(async move { replier.run(|_| async { Ok::<_, String>("") }).await });
+    tokio::spawn(work(builder, 1));
+    sleep(SECOND).await;
+
+    cluster.freeze(1);
+    publisher.publish(Message::new("0")).await.unwrap();
+    sleep(SECOND / 2).await;
+    assert_eq!((cluster.acknowledged(), cluster.replies()), (1, 2));
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{Args, Subcommand};
 use futures::{StreamExt as _, TryStreamExt as _};
-use quorate_client::{Change, Entry, Expected, Store, Watch, WatchOptions};
+use quorate_client::{Change, Client, Entry, Expected, Store, Watch, WatchOptions};
 use quorate_model::period::parse_duration;
 use serde_json::{Value, json};
 
@@ -27,28 +27,7 @@ const VALUE_BYTES_MAX: u64 = 4 << 20;
 #[derive(Debug, Subcommand)]
 pub(crate) enum KvCommand {
     /// Create a store: a topic that is keyed and compacted. `quorate topic` lists, changes and deletes it
-    Create {
-        /// Name of the store
-        store: String,
-        /// Succeed if the store exists already, and leave it as it is
-        #[arg(long)]
-        if_missing: bool,
-        /// Number of partitions, which can't change later [default: 1]
-        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-        partitions: Option<u32>,
-        /// Number of replicas of each partition [default: 3, but 1 until the cluster has 3 nodes]
-        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-        replication_factor: Option<u32>,
-        /// Maximum size of a value with its key; up to 4MiB [default: 1MiB]
-        #[arg(long, value_name = "SIZE", value_parser = size_up_to::<u64>(VALUE_BYTES_MAX))]
-        max_value_bytes: Option<u64>,
-        /// For how long a watch may be away and still see every deletion [default: 1d]
-        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-        tombstone_retention: Option<Duration>,
-        /// Remove each value this long after it was put, such as 1d [default: forever]
-        #[arg(long, value_name = "AGE", value_parser = age_limit)]
-        retention: Option<Limit<Duration>>,
-    },
+    Create(CreateStore),
     /// Print a key's value; with `--output json` also its revision. Fails if it has none
     Get {
         #[command(flatten)]
@@ -114,32 +93,51 @@ pub(crate) struct Keys {
     prefix: String,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct CreateStore {
+    /// Name of the store
+    store: String,
+    /// Succeed if the store exists already, and leave it as it is
+    #[arg(long)]
+    if_missing: bool,
+    /// Number of partitions, which can't change later [default: 1]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    partitions: Option<u32>,
+    /// Number of replicas of each partition [default: 3, but 1 until the cluster has 3 nodes]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    replication_factor: Option<u32>,
+    /// Maximum size of a value with its key; up to 4MiB [default: 1MiB]
+    #[arg(long, value_name = "SIZE", value_parser = size_up_to::<u64>(VALUE_BYTES_MAX))]
+    max_value_bytes: Option<u64>,
+    /// For how long a watch may be away and still see every deletion [default: 1d]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    tombstone_retention: Option<Duration>,
+    /// Remove each value this long after it was put, such as 1d [default: forever]
+    #[arg(long, value_name = "AGE", value_parser = age_limit)]
+    retention: Option<Limit<Duration>>,
+}
+
+impl CreateStore {
+    async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
+        let settings = Settings {
+            partitions: self.partitions,
+            replication_factor: self.replication_factor,
+            max_message_bytes: self.max_value_bytes,
+            tombstone_retention: self.tombstone_retention,
+            retention: self.retention,
+            ..Settings::default()
+        };
+        Create::of_store(self.store.clone(), self.if_missing, settings).run(client.topics(), output).await?;
+        // With `--if-missing`, a topic of that name may exist that is no store. Reading any key then says so.
+        Ok(client.store(&self.store).get("-").await.map(drop)?)
+    }
+}
+
 impl KvCommand {
     pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
         let client = connect.client()?;
         match *self {
-            Self::Create {
-                ref store,
-                if_missing,
-                partitions,
-                replication_factor,
-                max_value_bytes,
-                tombstone_retention,
-                retention,
-            } => {
-                let settings = Settings {
-                    partitions,
-                    replication_factor,
-                    max_message_bytes: max_value_bytes,
-                    tombstone_retention,
-                    retention,
-                    ..Settings::default()
-                };
-                Create::of_store(store.clone(), if_missing, settings).run(client.topics(), output).await?;
-                // With `--if-missing`, a topic of that name may exist that is no store. Reading any key then fails, and
-                // says so.
-                Ok(client.store(store).get("-").await.map(drop)?)
-            }
+            Self::Create(ref create) => create.run(&client, output).await,
 
             Self::Get { key: Key { ref store, ref key } } => {
                 let missing = || Failure::new(format!("key {key:?} of store {store} has no value"));
@@ -166,9 +164,7 @@ impl KvCommand {
                 list(&client.store(store), prefix, keys_only, by_revision, output).await
             }
             Self::Watch { keys: Keys { ref store, ref prefix }, only_new, count } => {
-                let mut options = WatchOptions::default();
-                options.only_new = only_new;
-                options.patience = Some(connect.timeout());
+                let options = watch_options(only_new, connect.timeout());
                 print_changes(client.store(store).open_watch(prefix, options).await?, count, output).await
             }
         }
@@ -188,6 +184,13 @@ async fn list(store: &Store, prefix: &str, keys_only: bool, by_revision: bool, o
         output.result(&object(&entry, !keys_only), text)?;
     }
     Ok(())
+}
+
+fn watch_options(only_new: bool, patience: Duration) -> WatchOptions {
+    let mut options = WatchOptions::default();
+    options.only_new = only_new;
+    options.patience = Some(patience);
+    options
 }
 
 async fn print_changes(mut watch: Watch, count: Option<u64>, output: Output) -> Result<(), Failure> {

@@ -132,7 +132,9 @@ fn print(Reply { data, attributes }: Reply, output: Output) -> Result<(), Failur
 
 impl AnswerRequests {
     pub(crate) async fn run(&self, connect: &Connect) -> Result<(), Failure> {
-        let replier = connect.client()?.replier(&self.name).concurrency(self.concurrency);
+        let client = connect.client()?;
+        client.cluster().reach().await?;
+        let replier = client.replier(&self.name).concurrency(self.concurrency).patience(connect.timeout());
         let command: Arc<str> = self.exec.as_str().into();
         let stopping = stop::requested()?;
         let answering = replier.run(|request| answer(Arc::clone(&command), request));

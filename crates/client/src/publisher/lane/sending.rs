@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{DEADLINE_SPREAD, Effect, Lane};
+use super::{DEADLINE_SPREAD, Effect, Lane, Outcome};
 use crate::publisher::batch::{Batch, State};
 use crate::publisher::congestion::LINGER_FACTOR;
+use crate::publisher::key_gate::key_paused;
 
 impl<T> Lane<T> {
     /// Sends the batches that wait for a retry, and then new batches while the window has room.
@@ -25,8 +26,12 @@ impl<T> Lane<T> {
                 self.expire_front(effects);
                 continue;
             }
+            if self.gaps.precede(front) {
+                self.fail_front(key_paused(&front.record.ordering_key), effects);
+                continue;
+            }
             // The batch takes its oldest record's deadline, so that no record exceeds its delivery timeout.
-            let mut batch = self.cut(front.deadline, front.claim.is_some());
+            let mut batch = self.cut(front.deadline, front.claim.is_some(), effects);
             let attempt = batch.begin_attempt(now);
             effects.push(Effect::Transmit { batch: batch.id, attempt });
             self.window.push_back(batch);
@@ -67,13 +72,20 @@ impl<T> Lane<T> {
 
     /// Takes as many records from the queue as fit into one batch, and gives the batch the next stamp.
     /// `is_timed` tells whether the first record, which is already taken, has a timeout of its own.
-    fn cut(&mut self, deadline: Instant, is_timed: bool) -> Batch<T> {
+    fn cut(&mut self, deadline: Instant, is_timed: bool, effects: &mut Vec<Effect<T>>) -> Batch<T> {
         let mut batch = Batch::new(self.next_batch, self.next_stamp, deadline);
         self.next_batch += 1;
         let fitting = self.settings.batch_bytes / self.queue.front().map_or(1, |front| front.bytes.max(1));
         batch.reserve(self.queue.len().min(self.settings.batch_records).min(fitting));
         let mut bytes = 0;
         while let Some(front) = self.queue.front() {
+            if self.gaps.precede(front) {
+                let outcome = Outcome::Failed(key_paused(&front.record.ordering_key));
+                effects
+                    .extend(self.pop_queue().map(|queued| Effect::Resolve { tickets: vec![queued.ticket], outcome }));
+                batch.removed += 1;
+                continue;
+            }
             let full =
                 batch.records.len() >= self.settings.batch_records || bytes + front.bytes > self.settings.batch_bytes;
             let fails_apart = (is_timed || front.claim.is_some()) && !front.has_deadline_near(deadline);

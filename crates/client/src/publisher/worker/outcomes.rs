@@ -4,6 +4,7 @@ use super::{Flush, Ticket, Worker};
 use crate::message::message_id;
 use crate::publisher::key_gate::key_paused;
 use crate::publisher::lane::Outcome;
+use crate::publisher::outcome::Resolution;
 use crate::publisher::{PublishError, Published};
 
 impl Worker {
@@ -24,6 +25,7 @@ impl Worker {
                 Outcome::Appended { base_offset, duplicate } => {
                     let offset = base_offset + position;
                     let message_id = message_id(self.settings.topic.id, partition, offset);
+                    ticket.span.note_message_id(message_id);
                     Ok(Published { message_id, partition, offset, duplicate: *duplicate })
                 }
                 Outcome::Failed(error) => {
@@ -33,13 +35,10 @@ impl Worker {
                     Err(PublishError::Unknown { error: self.status.explain(error, Some(partition)) })
                 }
             };
-            if let Err(error) = &result
-                && !ticket.is_timed
-            {
-                self.status.record_failure(error);
-            }
+            let failure = result.as_ref().err().filter(|_| !ticket.is_timed);
+            let unseen = failure.map(|error| self.status.record_failure(error));
             // The receipt may have been dropped.
-            let _ = ticket.reply.send(ticket.span.end(result));
+            let _ = ticket.reply.send(Resolution { outcome: ticket.span.end(result), unseen });
         }
     }
 

@@ -78,8 +78,8 @@ impl Worker {
                 self.settings.cancels_handlers = true;
             }
             SubscriberCommand::Abandon => self.abandon(),
-            // The command only wakes the worker: the next flush reports the number of taken deliveries.
-            SubscriberCommand::Taken => {}
+            // The command only wakes the worker: the next flush reports the taken deliveries, and sizes the window.
+            SubscriberCommand::Taken | SubscriberCommand::Resize => {}
             SubscriberCommand::Extend { number, time, answer } => self.extend_one(number, time, answer),
             SubscriberCommand::Announce { number, answer } => self.announce(number, answer),
             SubscriberCommand::CatchUp { settled: None, done } => done.send(()).unwrap_or_default(),
@@ -127,6 +127,9 @@ impl Worker {
     /// stream is gone, an ack goes through any node, and so does a nack if the lease has outlasted the stream.
     fn send_ack_or_nack(&mut self, number: DeliveryNumber, request: Option<pb::Nack>, answer: Option<Answer>) {
         let Some(entry) = self.in_flight.get_mut(&number) else { return };
+        if entry.sent_action.is_none() {
+            self.pace.ended(request.as_ref().is_none_or(|nack| !nack.untouched));
+        }
         entry.answer = answer;
         entry.sent_action = Some(if request.is_some() { pb::Action::Nack } else { pb::Action::Ack });
         entry.nack = request.clone().map(Box::new);

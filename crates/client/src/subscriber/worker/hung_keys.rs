@@ -5,7 +5,6 @@
 //! handler's future has been dropped.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_proto::v1 as pb;
@@ -23,16 +22,17 @@ impl Worker {
     /// this again, until the handler ends or a further redelivery of its message arrives and waits for it.
     pub(super) fn supervise_hung_key(&mut self, run: &HandlerRun, newest: DeliveryNumber, attempt_time: Duration) {
         let Some((_, start)) = run.task.get() else { return };
-        let Some(batch) = self.in_flight.get(&newest).and_then(|entry| entry.batch.clone()) else { return };
-        let attempts_max = self.settings.attempts_max.load(Ordering::Relaxed);
+        let Some(entry) = self.in_flight.get(&newest) else { return };
+        let Some(batch) = entry.batch.clone() else { return };
+        let attempts_left = entry.attempts_left;
         let is_redelivery = newest != run.number;
 
-        if is_redelivery && attempts_max > 0 {
+        if is_redelivery && attempts_left.is_some() {
             self.charge_attempt(newest);
         }
 
-        let is_out_of_attempts = if attempts_max > 0 {
-            run.attempt_of(newest) >= attempts_max
+        let is_out_of_attempts = if let Some(left) = attempts_left {
+            left == 0
         } else {
             // Without a limit on attempts, the handler gets the time of two attempts. That time is measured, because a
             // leader's crash can bring a redelivery early in the first attempt.
@@ -40,7 +40,8 @@ impl Worker {
         };
         if (is_out_of_attempts || self.has_later_batch(&batch, newest)) && run.cancel() {
             let subscription = &self.settings.subscription;
-            warn!(subscription, message_id = %run.message_id, "a hung handler is cancelled to free its ordering key");
+            let message_id = run.attempt.message_id;
+            warn!(subscription, %message_id, "a hung handler is cancelled to free its ordering key");
         }
     }
 

@@ -61,7 +61,7 @@ impl Worker {
         let ack_ids = vec![entry.ack_id.to_string()];
         let now = Instant::now();
         entry.extended_at = None;
-        entry.extensions.retain(Option::is_some);
+        entry.extensions.retain(|extension| extension.answer.is_some());
         let extensions = entry.extensions.len();
         let time = entry.keep_until.map_or(self.settings.ack_deadline, |until| (until - now).max(EXTENSION_MIN));
         let sent_action = entry.sent_action.or(entry.is_recalled.then_some(pb::Action::Nack));

@@ -14,7 +14,7 @@ use super::{Worker, WorkerSettings};
 use crate::routing::StreamId;
 use crate::subscriber::Settled;
 use crate::subscriber::answers::settled_from_wire;
-use crate::subscriber::in_flight::{Answer, DeliveryNumber};
+use crate::subscriber::in_flight::{Answer, DeliveryNumber, Extension};
 use crate::subscriber::run::cancelled;
 use crate::subscriber::running::HandlerRun;
 use crate::subscriber::stream::ACK_IDS_MAX;
@@ -28,7 +28,7 @@ const EXTENSIONS_PER_DEADLINE: u32 = 3;
 /// minimum of 1 s.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The time between checks while nothing is in flight, and no handler runs.
+/// The longest time between checks while nothing is in flight, and no handler runs.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 impl WorkerSettings {
@@ -44,7 +44,7 @@ impl WorkerSettings {
 
 /// The state of the last check of the leases.
 pub(super) struct LeaseCheck {
-    at: Instant,
+    pub(super) at: Instant,
     /// The application had taken the deliveries before this number.
     taken: DeliveryNumber,
     /// When the application last took a delivery, or had a handler within its time limit.
@@ -60,7 +60,9 @@ impl LeaseCheck {
 impl Worker {
     pub(super) fn next_lease_check(&self) -> Instant {
         let is_idle = self.in_flight.is_empty() && !self.is_stalled && self.running.slots_in_use() == 0;
-        self.lease_check.at + if is_idle { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL }
+        // A gap of a whole ack deadline would look like a freeze.
+        let idle_interval = IDLE_CHECK_INTERVAL.min(self.settings.ack_deadline / 2);
+        self.lease_check.at + if is_idle { idle_interval } else { CHECK_INTERVAL }
     }
 
     pub(super) fn check_leases(&mut self) {
@@ -70,7 +72,10 @@ impl Worker {
         }
         let taken = self.control.prefetch.done_upto();
         let progress_at = if taken == self.lease_check.taken { self.lease_check.progress_at } else { now };
+        self.note_freeze(now);
         self.lease_check = LeaseCheck { at: now, taken, progress_at };
+        self.return_run_out(now, taken);
+        self.return_surplus(now, taken);
         self.supervise_handlers(now);
         self.mark_expired(now);
         self.extend(now);
@@ -106,7 +111,7 @@ impl Worker {
         first.is_lost |= newest != run.number;
         if first.is_lost && !std::mem::replace(&mut first.is_loss_logged, true) {
             let subscription = &self.settings.subscription;
-            let message_id = run.message_id;
+            let message_id = run.attempt.message_id;
             warn!(subscription, %message_id, "a handler has lost its lease; another worker may get its message");
         }
 
@@ -186,7 +191,7 @@ impl Worker {
         let mut by_stream: BTreeMap<StreamId, Vec<String>> = BTreeMap::new();
         for (_, entry) in due {
             entry.extended_at = Some(now);
-            entry.extensions.push_back(None);
+            entry.extensions.push_back(Extension { lease_end: extended, answer: None });
             by_stream.entry(entry.stream).or_default().push(entry.ack_id.to_string());
         }
 
@@ -213,8 +218,9 @@ impl Worker {
             let _ = answer.send(Ok(Settled::LeaseLost));
             return;
         };
-        entry.keep_until = Some(Instant::now() + time);
-        entry.extensions.push_back(Some(answer));
+        let lease_end = Instant::now() + time;
+        entry.keep_until = Some(lease_end);
+        entry.extensions.push_back(Extension { lease_end, answer: Some(answer) });
         let stream = entry.stream;
         let ack_id = entry.ack_id.to_string();
         self.request_extension(stream, vec![ack_id], time);
@@ -222,8 +228,12 @@ impl Worker {
 
     /// Resolves a delivery's oldest pending extension. A node answers extensions in order.
     pub(super) fn extended(&mut self, number: DeliveryNumber, outcome: pb::Outcome) {
-        let extension = self.in_flight.get_mut(&number).and_then(|entry| entry.extensions.pop_front());
-        if let Some(Some(answer)) = extension {
+        let Some(entry) = self.in_flight.get_mut(&number) else { return };
+        let Some(extension) = entry.extensions.pop_front() else { return };
+        if outcome == pb::Outcome::Done {
+            entry.lease_end = extension.lease_end;
+        }
+        if let Some(answer) = extension.answer {
             let _ = answer.send(settled_from_wire(outcome));
         }
     }

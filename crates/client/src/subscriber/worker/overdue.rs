@@ -19,7 +19,7 @@ impl Worker {
     pub(super) fn supervise_overdue(&mut self, run: &HandlerRun, newest: DeliveryNumber, attempt_time: Duration) {
         if run.slot.mark_overdue() {
             let subscription = &self.settings.subscription;
-            let message_id = run.message_id;
+            let message_id = run.attempt.message_id;
             warn!(subscription, %message_id, "a handler has outlasted extend_for; another worker may get its message");
         }
         let is_blocking = run.slot.is_blocking();
@@ -47,7 +47,7 @@ impl Worker {
     /// Reports a handler that can't be ended, and replaces its slot with a spare one if there is any.
     pub(super) fn supervise_hung(&self, run: &HandlerRun) {
         if run.slot.mark_hung() {
-            error!(subscription = self.settings.subscription, message_id = %run.message_id, "a handler is hung");
+            error!(subscription = self.settings.subscription, message_id = %run.attempt.message_id, "a handler is hung");
         }
         self.running.free_slot(run, self.running.spare_slots.load(Ordering::Relaxed));
     }

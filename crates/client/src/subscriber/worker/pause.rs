@@ -43,7 +43,7 @@ impl Worker {
         self.assignment.forget_failures();
     }
 
-    fn return_prefetched(&mut self) {
+    pub(super) fn return_prefetched(&mut self) {
         let mut by_stream: BTreeMap<StreamId, Vec<String>> = BTreeMap::new();
         let recalled = self.control.prefetch.recall(self.next_number);
         // A redelivery that a handler has adopted is no longer prefetched.
@@ -55,6 +55,7 @@ impl Worker {
             }
             if entry.sent_action.is_none() && (entry.is_kept || self.assignment.is_open(entry.stream)) {
                 entry.sent_action = Some(pb::Action::Nack);
+                self.pace.ended(false);
                 by_stream.entry(entry.stream).or_default().push(entry.ack_id.to_string());
             }
         }

@@ -10,17 +10,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Worker;
 use crate::routing::StreamId;
 use crate::subscriber::ack_ids::DeliveryId;
+use crate::subscriber::in_flight::DeliveryNumber;
 
 impl Worker {
     /// Returns the recalled deliveries to the node, and keeps the application from starting them. Deliveries that have
     /// already started stay in flight.
     pub(super) fn return_recalled(&mut self, ack_ids: Vec<String>) {
+        let known = ack_ids.into_iter().filter_map(|id| self.by_ack_id.get(&DeliveryId::of(id)).copied());
+        self.return_unstarted(known.collect());
+    }
+
+    pub(super) fn return_unstarted(&mut self, numbers: Vec<DeliveryNumber>) {
         // A redelivery that a handler has adopted is running, although the application has never taken it.
         let adopted: BTreeSet<_> = self.running.all().iter().map(|run| run.newest()).collect();
         let mut by_stream: BTreeMap<StreamId, Vec<String>> = BTreeMap::new();
 
-        for id in ack_ids.into_iter().map(DeliveryId::of) {
-            let Some(number) = self.by_ack_id.get(&id).copied() else { continue };
+        for number in numbers {
             let Some(entry) = self.in_flight.get_mut(&number) else { continue };
             if entry.sent_action.is_some() || adopted.contains(&number) {
                 continue;
@@ -28,7 +33,7 @@ impl Worker {
             if self.control.prefetch.withdraw(number, entry.batch.as_deref()) {
                 entry.revoke(number, &self.control.prefetch);
                 entry.is_recalled = true;
-                by_stream.entry(entry.stream).or_default().push(id.to_string());
+                by_stream.entry(entry.stream).or_default().push(entry.ack_id.to_string());
             }
         }
 

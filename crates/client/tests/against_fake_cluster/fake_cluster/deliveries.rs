@@ -140,6 +140,8 @@ impl Node {
     fn unacknowledged(&self, partition: u32, from: u64) -> Vec<pb::Delivery> {
         let mut state = self.cluster.state();
         state.deliveries.rounds += 1;
+        let policy = state.subscribed.last().and_then(|request| request.subscription.clone()?.dead_letter_policy);
+        let attempts_max = policy.and_then(|policy| policy.max_delivery_attempts);
         let mut deliveries = Vec::new();
         for (base_offset, batch) in &state.partitions[partition as usize].log {
             let records = RecordBatch::trusted(batch.clone()).unwrap().records().unwrap();
@@ -155,6 +157,8 @@ impl Node {
                         message,
                         ack_id,
                         delivery_attempt,
+                        run_alone: attempts_max.is_some() && delivery_attempt > 1 && last_error.is_empty(),
+                        attempts_left: attempts_max.map(|attempts| attempts.saturating_sub(delivery_attempt)),
                         last_error,
                         ..pb::Delivery::default()
                     });

@@ -53,7 +53,9 @@ impl Consumers {
     /// Creates the subscription and `count` subscribers, each with its own connections.
     pub(super) async fn prepare(connect: &Connect, topic: &str, start: Start, count: u32) -> Result<Self, Failure> {
         let subscription = unique_name();
-        let spec = SubscriptionSpec { start: Some(start), ..SubscriptionSpec::named(&subscription, topic) };
+        // With few keys, order would limit the rate to what one consumer for each key can do.
+        let spec =
+            SubscriptionSpec { start: Some(start), ordered: false, ..SubscriptionSpec::named(&subscription, topic) };
         connect.client()?.subscriptions().create(spec).await?;
         let mut subscribers = Vec::new();
         let settled = Arc::new(AckedOffsets::default());

@@ -52,7 +52,8 @@ impl RequestBench {
             return self.measure(&client, name, connect.timeout(), output).await;
         }
         let name = unique_name();
-        let replier = connect.client()?.replier(&name).concurrency(self.in_flight);
+        client.cluster().reach().await?;
+        let replier = connect.client()?.replier(&name).concurrency(self.in_flight).patience(connect.timeout());
         let measuring = async {
             replier.ready().await;
             self.measure(&client, &name, connect.timeout(), output).await

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::{TryStreamExt as _, future};
 use nix::sys::signal::{Signal, raise};
 use parking_lot::Mutex;
-use quorate_client::{Bus, BusOptions, BusSettings, Client, Delivery, HandlerError, HandlerOptions};
+use quorate_client::{Bus, Client, Delivery, HandlerError, HandlerOptions};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
@@ -24,7 +24,7 @@ static RUNNING_KEYS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 pub(super) async fn work(client: &Client, subscription: &str, concurrency: usize, limit: Option<Duration>) -> Outcome {
     let mut terminated = signal(SignalKind::terminate())?;
-    let mut builder = client.subscriber(subscription).wait_out_outages();
+    let mut builder = client.subscriber(subscription);
     if let Some(limit) = limit {
         builder = builder.handler_timeout(limit);
     }
@@ -101,8 +101,7 @@ pub(super) async fn serve(client: Client, name: &str) -> Outcome {
 }
 
 async fn start_bus(client: Client, name: &str) -> Outcome<Bus> {
-    let options = BusOptions::default().wait_out_outages();
-    let bus = Bus::open_with_options(client, name, "scenario", BusSettings::default(), options).await?;
+    let bus = Bus::open(client, name, "scenario").await?;
     bus.register_request_handler("echo", future::ok::<String, String>)?;
     bus.register_action_handler_with("step", HandlerOptions::default(), |data: String, _| async move {
         match data.as_str() {
