@@ -1,6 +1,5 @@
 """The roles `work` and `serve` of the Python program."""
 
-import math
 import os
 import signal
 import sys
@@ -26,7 +25,7 @@ def work(client: quorate.Client, subscription: str, concurrency: str, limit: str
         finally:
             running_keys.remove(job.ordering_key)
 
-    subscriber = client.subscriber(subscription, reconnect_timeout=math.inf)
+    subscriber = client.subscriber(subscription)
     subscriber.run(handle, int(concurrency), timeout=int(limit) if limit else None, spare_slots=1 if limit else 0)
 
 
@@ -69,7 +68,7 @@ def serve(client: quorate.Client, name: str) -> None:
         if call.attempt == 1:
             raise quorate.PermanentError("rejected")
 
-    bus = client.bus(name, "scenario", start_timeout=math.inf)
+    bus = client.bus(name, "scenario")
     bus.register_request_handler("echo", lambda data: data)
     bus.register_action_handler("step", step)
     bus.register_compensate_handler("step", undo)

@@ -1,7 +1,6 @@
 """Nodes that are killed and restarted."""
 
 import asyncio
-import math
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -11,7 +10,7 @@ from typing import Any
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, running, status, until
 
-from quorate import AsyncClient, Client, Delivery, QuorateError, _requests, v1
+from quorate import AsyncClient, Client, Delivery, QuorateError, v1
 from quorate.testing import DevCluster
 
 
@@ -64,18 +63,17 @@ def test_a_handler_keeps_its_message_through_a_restart(node: DevCluster, caplog:
 
 @on_event_loop
 async def test_workers_wait_out_an_outage_or_say_that_they_stop(
-    node: DevCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    node: DevCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen = asyncio.Queue[object]()
     async with node.async_client() as client, AsyncClient(node.servers, timeout=2) as late:
         await client.topics.list()
-        monkeypatch.setattr("quorate._requests._RECONNECT_SECONDS", 1)
         await client.replier("patient").start(lambda _: "here")
         await (impatient := client.replier("impatient", reconnect_timeout=1)).start(print)
         await asyncio.to_thread(node.cli, "dev", "kill", "all")
 
-        worker, stopped = (late.subscriber("workers", reconnect_timeout=math.inf) for _ in range(2))
-        bus = late.bus("shop", "mailer", start_timeout=math.inf)
+        worker, stopped = (late.subscriber("workers") for _ in range(2))
+        bus = late.bus("shop", "mailer")
         bus.register_task_handler("mail", seen.put)
         runs = [asyncio.create_task(it) for it in (stopped.run(print), worker.run(seen.put), bus.run())]
         lines = [f'waiting for the cluster name="{it}"' for it in ("patient", "workers", "mail")] + ["has stopped"]
@@ -98,26 +96,6 @@ async def test_workers_wait_out_an_outage_or_say_that_they_stop(
                 # The replier may still be reconnecting.
                 await asyncio.sleep(0.1)
     await asyncio.gather(*runs)
-
-
-@on_event_loop
-async def test_without_a_reconnect_timeout_only_a_repliers_run_gives_up(
-    node: DevCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert _requests._RECONNECT_SECONDS == 60
-    monkeypatch.setattr(_requests, "_RECONNECT_SECONDS", 1)
-    async with node.async_client() as client:
-        await client.replier("started").start(print)
-        run = asyncio.create_task(client.replier("running").run(lambda _: "here"))
-        while True:
-            with suppress(QuorateError):
-                await client.request("running")
-                break
-        await asyncio.to_thread(node.cli, "dev", "kill", "all")
-        with pytest.raises(QuorateError):
-            await run
-        # Closing the client would raise the error of the other replier.
-        await asyncio.sleep(1)
 
 
 @pytest.mark.parametrize(("options", "seconds"), [({}, (30, 60)), ({"timeout": 3}, (3, 3))])

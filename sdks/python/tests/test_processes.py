@@ -5,6 +5,8 @@ import http.client
 import json
 import re
 import socket
+import subprocess
+import sys
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -185,13 +187,48 @@ def test_an_exception_without_a_text_does_not_stop_the_worker(client: Client, jo
     assert output_of(program) == "BrokenError\n"
 
 
-def test_a_failure_at_the_end_of_the_program_is_logged(client: Client, capfd: pytest.CaptureFixture[str]) -> None:
+LOSS = """
+import asyncio, atexit, multiprocessing, sys
+atexit.register(print, "other handlers have run")
+import quorate
+client = quorate.Client()
+def lose():
+    return client.publisher("jobs").send({})
+def lose_and_forget():
+    lose()
+    next(iter(quorate._publisher._sending))._core.flush_at_exit().wait()
+    client.publisher("other")  # A new publisher makes the SDK forget the idle ones.
+async def lose_on_loop():
+    await quorate.AsyncClient().publisher("jobs").send({})
+def status_of_child(work):
+    child = multiprocessing.get_context("fork").Process(target=work)
+    child.start()
+    child.join()
+    return child.exitcode
+"""
+
+
+@pytest.mark.parametrize(
+    ("ending", "code"),
+    [
+        ("lose()", 1),
+        ("asyncio.run(lose_on_loop())", 1),
+        ("lose_and_forget()", 1),
+        ("lose().exception()", 0),
+        ("sys.exit(10 + status_of_child(lose))", 11),
+        ("future = lose(); code = status_of_child(int); future.exception(); sys.exit(10 + code)", 10),
+    ],
+)
+def test_a_loss_that_nobody_has_seen_fails_its_process(client: Client, ending: str, code: int) -> None:
     client.topics.create("jobs")
     client.schemas.put("number", "json", {"type": "integer"})
     client.schemas.set_for_topic("jobs", "number")
-    output_of("import quorate; publisher = quorate.Client().publisher('jobs'); publisher.send({})")
+    ended = subprocess.run(
+        [sys.executable, "-c", LOSS + ending], capture_output=True, text=True, timeout=TIMEOUT, check=False
+    )
     client.schemas.delete("number", force=True)
-    assert "has failed to store messages: SCHEMA_VIOLATION" in capfd.readouterr().err
+    assert (ended.returncode, ended.stdout) == (code, "other handlers have run\n"), ended.stderr
+    assert ("has failed to store messages: SCHEMA_VIOLATION" in ended.stderr) == (code % 10 == 1)
 
 
 def test_the_interpreter_exits_while_threads_wait_in_calls(jobs: None, capfd: pytest.CaptureFixture[str]) -> None:

@@ -187,6 +187,14 @@ def test_a_reader_of_new_messages_follows_added_partitions(client: Client) -> No
             next(reader)
 
 
+def test_only_force_adds_partitions_within_the_deduplication_window(client: Client) -> None:
+    client.topics.create("books")
+    client.publish("books", "once", deduplication_id="1")
+    with fails("WOULD_MOVE_KEYS"):
+        client.topics.update("books", partitions=2)
+    assert client.topics.update("books", partitions=2, force=True).partitions == 2
+
+
 def test_a_resumed_reader_of_new_messages_misses_no_added_partition(client: Client) -> None:
     client.topics.create("books")
     client.publish("books", "old")
@@ -239,7 +247,7 @@ async def test_a_delay_beyond_the_retention_fails_alone(
             await publisher.flush()
         stored: list[str] = []
         for n, receipt in enumerate(receipts):
-            if n in too_late or (pauses and n > 9 and n % 4 < 2):
+            if n in too_late or ((pauses or not has_ids) and n > 9 and n % 4 < 2):
                 error = receipt.exception()
                 assert isinstance(error, QuorateError) and not error.maybe_executed
                 assert error.reason == ("INVALID_ARGUMENT" if n in too_late else "KEY_PAUSED")

@@ -26,7 +26,7 @@ def test_a_handlers_span_is_a_child_of_the_producers(
     client: Client, jobs: None, exporter: InMemorySpanExporter
 ) -> None:
     configure_tracing(spans=True)
-    client.publish("jobs", 1)
+    id = client.publish("jobs", 1).message_id
     subscriber = client.subscriber("workers")
     subscriber.run(lambda _: subscriber.stop())
     client.subscriber("workers").fetch(1, 0)
@@ -43,6 +43,17 @@ def test_a_handlers_span_is_a_child_of_the_producers(
         ("send price", "PRODUCER", False),
     ]
     assert spans[1].parent and spans[1].parent.span_id == spans[0].context.span_id
+    assert spans[1].attributes == {
+        "messaging.system": "quorate",
+        "messaging.operation.name": "process",
+        "messaging.operation.type": "process",
+        "messaging.destination.name": "jobs",
+        "messaging.destination.subscription.name": "workers",
+        "messaging.message.id": id,
+        "messaging.quorate.delivery_attempt": 1,
+    }
+    assert (spans[0].attributes or {})["messaging.message.id"] == id
+    assert [(span.attributes or {})["error.type"] for span in spans[3:]] == ["TOPIC_NOT_FOUND", "NO_REPLIER"]
 
 
 def test_an_unsampled_context_and_baggage_reach_the_handler_on_request(client: Client, jobs: None) -> None:

@@ -236,3 +236,41 @@ def test_invalid_limits_are_refused(client: Client) -> None:
         options: Any = {name: -1}
         with pytest.raises(ValueError, match=f"{name} is -1; it must be"):
             client.subscriber("workers").run(print, **options)
+
+
+def test_a_handler_chooses_its_retry_and_its_last_failure_is_logged_as_an_error(
+    client: Client, two_attempts: None, caplog: pytest.LogCaptureFixture
+) -> None:
+    client.subscriptions.update("workers", retry=3_600)
+    id = client.publish("jobs", 1).message_id
+
+    def handle(job: Delivery) -> None:
+        raise quorate.RetryAfter(0.01, f"{job.attempts_left} left")
+
+    with running(client.subscriber("workers"), handle):
+        until(lambda: is_drained(client) and "attempt 2" in caplog.text)
+    failures = [record for record in caplog.records if "failed" in record.getMessage()]
+    assert [
+        (record.levelname, record.getMessage(), str(record.exc_info and record.exc_info[1])) for record in failures
+    ] == [
+        ("WARNING", f"handler of workers failed: message {id}, attempt 1", "1 left"),
+        ("ERROR", f"handler of workers failed: message {id}, attempt 2, the last", "0 left"),
+    ]
+    with pytest.raises(ValueError, match="delay is 86400"):
+        quorate.RetryAfter(86_400)
+
+
+def test_an_iterating_consumer_can_hold_more_messages_than_it_prefetches(client: Client, jobs: None) -> None:
+    publish(client, 30)
+    with client.subscriber("workers") as subscriber:
+        assert subscriber.ack([next(subscriber) for _ in range(30)]) == [Settled.DONE] * 30
+
+
+def test_a_busy_worker_leaves_the_backlog_to_one_that_starts_later(client: Client, jobs: None) -> None:
+    publish(client, 30)
+    finish, handled = threading.Event(), Queue[Delivery]()
+    with running(client.subscriber("workers"), lambda _: finish.wait(), concurrency=2):
+        until(lambda: status(client, "workers", "in_flight_messages") == 8)
+        with running(client.subscriber("workers"), handled.put):
+            until(lambda: handled.qsize() == 22)
+        finish.set()

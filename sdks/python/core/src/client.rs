@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::call::Call;
 use crate::error::Failure;
 use crate::runtime::{self, PerProcess};
-use crate::{duration, sockets};
+use crate::{duration, patience, sockets};
 
 const CLOSED: &str = "the client is closed";
 /// A client that has never reached a node fails after this time if every address refuses connections.
@@ -209,6 +209,12 @@ impl Client {
         self.link.with_client(async move |client| Ok(client.schedules().delete(&name).await?))
     }
 
+    fn create_projection(&self, name: String, topic: String, reconnect_timeout: Option<f64>) -> PyResult<Call> {
+        let patience = patience(reconnect_timeout)?;
+        self.link
+            .with_client(async move |client| Ok(client.projection(name, topic).patience(patience).create().await?))
+    }
+
     fn sleep(&self, seconds: f64) -> PyResult<Call> {
         let time = duration("seconds", seconds)?;
         Ok(self.link.call(async move {
@@ -224,7 +230,7 @@ impl Client {
             closing.cancel();
         }
         if let Some(client) = state.client.take() {
-            client.close();
+            client.disconnect();
         }
     }
 }

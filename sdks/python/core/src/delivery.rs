@@ -52,11 +52,11 @@ impl Drop for Lease {
     }
 }
 
-/// The arguments of Python's `AsyncDelivery`: the message, its attempt, its last error and its lease.
-pub(crate) type Delivered = (Received, u32, String, Arriving);
+/// The arguments of Python's `AsyncDelivery`: the message, its attempt, the attempts left, its last error and its lease.
+pub(crate) type Delivered = (Received, u32, Option<u32>, String, Arriving);
 
 /// A delivery on its way to Python. If it doesn't get there, it costs no attempt.
-pub(crate) struct Arriving(pub(crate) Delivery);
+pub(crate) struct Arriving(Delivery);
 
 impl<'py> IntoPyObject<'py> for Arriving {
     type Target = Delivery;
@@ -78,6 +78,7 @@ impl Delivery {
     ) -> impl Future<Output = Delivered> + use<> {
         let message = delivery.message.clone();
         let attempt = delivery.attempt;
+        let attempts_left = delivery.attempts_left;
         let last_error = std::mem::take(&mut delivery.last_error);
         let state =
             LeaseState { unsettled: Some(delivery), outcome: None, is_acknowledged: false, has_reached_python: false };
@@ -88,7 +89,7 @@ impl Delivery {
                 Some(opener) => Box::pin(async move { Received::opened(message, Some(&opener)).await }).await,
                 None => Received::from(message),
             };
-            (message, attempt, last_error, lease)
+            (message, attempt, attempts_left, last_error, lease)
         }
     }
 
@@ -98,11 +99,7 @@ impl Delivery {
     }
 
     /// Sends the request that `send` makes, unless an earlier one was sent. Returns the first request's outcome.
-    pub(crate) fn settle_with(
-        &self,
-        is_ack: bool,
-        send: impl FnOnce(quorate_client::Delivery) -> Settling,
-    ) -> Shared<Settling> {
+    fn settle_with(&self, is_ack: bool, send: impl FnOnce(quorate_client::Delivery) -> Settling) -> Shared<Settling> {
         let mut state = locked(&self.0.state);
         if let Some(outcome) = &state.outcome {
             return outcome.clone();

@@ -1,7 +1,6 @@
 //! [`Handler`]: a queue of calls from the Rust SDK to a Python function. `_handler.py` takes and answers them.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -9,7 +8,7 @@ use std::time::Duration;
 
 use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
-use quorate_client::HandlerSlot;
+use quorate_client::{HandlerError, HandlerSlot};
 use tokio::sync::{Notify, oneshot};
 
 use crate::call::Call;
@@ -24,13 +23,26 @@ const BURST_PAUSE: Duration = Duration::from_micros(200);
 pub(crate) struct Raised {
     pub(crate) text: String,
     pub(crate) is_permanent: bool,
+    retry_after: Option<Duration>,
 }
 
-impl fmt::Display for Raised {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&self.text)
+impl Raised {
+    fn plain(text: String) -> Self {
+        Self { text, is_permanent: false, retry_after: None }
+    }
+
+    pub(crate) fn into_error(self) -> HandlerError {
+        match self.retry_after {
+            Some(delay) => HandlerError::retry_after(delay, self.text),
+            None if self.is_permanent => HandlerError::permanent(self.text),
+            None => self.text.into(),
+        }
     }
 }
+
+/// The fields of Python's `Attempt`.
+#[derive(IntoPyObject)]
+struct AttemptFields(String, Option<String>, String, u32, Option<u32>);
 
 type Conversion<R> = fn(&Bound<'_, PyAny>) -> PyResult<R>;
 type Argument = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
@@ -119,7 +131,7 @@ impl Handler {
                 Ok(outcome) => outcome,
                 Err(_) if waiter.cancel() => {
                     let seconds = (limit.as_secs_f64() * 1000.0).round() / 1000.0;
-                    Err(Raised { text: format!("TimeoutError: not done within {seconds} s"), is_permanent: false })
+                    Err(Raised::plain(format!("TimeoutError: not done within {seconds} s")))
                 }
                 Err(_) => outcome.await,
             }
@@ -215,7 +227,7 @@ impl Job {
         let mut state = locked(&self.state);
         if let (Some(mut answer), Some(slot)) = (state.answer.take(), state.slot.take()) {
             slot.resign();
-            let _ = answer(Err(Raised { text: "the handler is closed".to_owned(), is_permanent: false }));
+            let _ = answer(Err(Raised::plain("the handler is closed".to_owned())));
         }
     }
 }
@@ -325,6 +337,14 @@ impl Invocation {
         argument.map(|convert| convert(py)).transpose()
     }
 
+    /// Returns `None` unless the job is the running handler of a subscription's message.
+    fn attempt(&self) -> Option<AttemptFields> {
+        let attempt = locked(&self.0.state).slot.as_ref()?.attempt().clone();
+        let label = attempt.label().map(str::to_owned);
+        let message_id = attempt.message_id.to_string();
+        Some(AttemptFields(attempt.subscription().to_owned(), label, message_id, attempt.number, attempt.left))
+    }
+
     /// Says that the job goes on as a coroutine. Returns false if it is cancelled already.
     fn enter_loop(&self) -> bool {
         let mut state = locked(&self.0.state);
@@ -346,13 +366,14 @@ impl Invocation {
     }
 
     /// Reports an exception. Returns true if the caller should log it, which is needless after a cancellation.
-    fn fail(&self, text: String, is_permanent: bool) -> PyResult<bool> {
+    fn fail(&self, text: String, is_permanent: bool, retry_after: Option<f64>) -> PyResult<bool> {
+        let retry_after = retry_after.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
         let mut state = locked(&self.0.state);
         if let Some(slot) = state.slot.take().filter(|_| !state.is_cancelled) {
             slot.mark_error_logged();
         }
         if let Some(mut answer) = state.answer.take() {
-            answer(Err(Raised { text, is_permanent }))?;
+            answer(Err(Raised { text, is_permanent, retry_after }))?;
         }
         Ok(!state.is_cancelled)
     }

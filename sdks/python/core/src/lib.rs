@@ -42,6 +42,11 @@ pub(crate) fn duration(name: &str, seconds: f64) -> Result<Duration, Failure> {
         .map_err(|_| Failure::value(format!("{name} is {seconds}; it must be a number of seconds")))
 }
 
+/// Converts a `reconnect_timeout`, which has no limit by default.
+pub(crate) fn patience(seconds: Option<f64>) -> Result<Duration, Failure> {
+    seconds.map_or(Ok(FOREVER), |seconds| duration("reconnect_timeout", seconds))
+}
+
 #[pymodule]
 mod _core {
     use pyo3::exceptions::PyRuntimeError;

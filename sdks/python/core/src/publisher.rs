@@ -1,6 +1,7 @@
 //! [`Publisher`]: builds the Rust SDK's publisher with the first message, and again if its topic is recreated.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pyo3::prelude::*;
@@ -52,6 +53,8 @@ struct Outbox {
     /// This lock is fair, so calls keep their order while one of them waits for the topic, a key or the buffer.
     turn: Mutex<Turn>,
     built: std::sync::Mutex<Option<quorate_client::Publisher>>,
+    /// Whether `Turn::unreported` stands for a failure that no future has shown.
+    has_unseen_earlier_failure: AtomicBool,
 }
 
 #[derive(Default)]
@@ -65,6 +68,11 @@ struct Turn {
 impl Outbox {
     fn built(&self) -> Option<quorate_client::Publisher> {
         locked(&self.built).clone()
+    }
+
+    fn has_unseen_failure(&self) -> bool {
+        self.has_unseen_earlier_failure.load(Ordering::Relaxed)
+            || self.built().is_some_and(|publisher| publisher.has_unseen_failure())
     }
 
     /// Waits for the earlier calls. The later ones wait until the guard is dropped.
@@ -88,6 +96,7 @@ impl Outbox {
         }
         if let Some(outdated) = self.built() {
             outdated.flush().await;
+            self.has_unseen_earlier_failure.fetch_or(outdated.has_unseen_failure(), Ordering::Relaxed);
             turn.unreported = turn.unreported.take().or_else(|| outdated.take_failure());
         }
         let Settings { link, topic, timeout, configure } = &*self.settings;
@@ -111,6 +120,7 @@ impl Outbox {
         turn.is_closed |= closes;
         let Some(publisher) = self.built() else { return Ok(()) };
         let earlier = turn.unreported.take();
+        self.has_unseen_earlier_failure.store(false, Ordering::Relaxed);
         drop(turn);
         if !publisher.is_idle() {
             publisher.flush().await;
@@ -125,8 +135,12 @@ impl Outbox {
 
 impl Publisher {
     fn outbox(&self) -> Arc<Outbox> {
-        let settings = || Arc::clone(&self.settings);
-        self.outbox.get_or_init(|| Outbox { settings: settings(), turn: Mutex::default(), built: Default::default() })
+        self.outbox.get_or_init(|| Outbox {
+            settings: Arc::clone(&self.settings),
+            turn: Mutex::default(),
+            built: Default::default(),
+            has_unseen_earlier_failure: AtomicBool::new(false),
+        })
     }
 }
 
@@ -184,11 +198,22 @@ impl Publisher {
     fn flush_at_exit(&self) -> Call {
         let outbox = self.outbox();
         Call::new(true, async move {
-            let Some(publisher) = outbox.built() else { return Ok(()) };
-            publisher.flush_receipts().await;
-            let earlier = outbox.turn.try_lock().ok().and_then(|mut turn| turn.unreported.take());
-            earlier.or(publisher.take_failure()).map_or(Ok(()), |failure| Err(failure.into()))
+            if let Some(publisher) = outbox.built() {
+                publisher.flush_receipts().await;
+            }
+            Ok(())
         })
+    }
+
+    /// Raises the first failure since the last flush.
+    fn report_failure(&self) -> Result<(), Failure> {
+        let outbox = self.outbox();
+        let earlier = outbox.turn.try_lock().ok().and_then(|mut turn| turn.unreported.take());
+        earlier.or_else(|| outbox.built()?.take_failure()).map_or(Ok(()), |failure| Err(failure.into()))
+    }
+
+    fn has_unseen_failure(&self) -> bool {
+        self.outbox().has_unseen_failure()
     }
 
     fn resume_keys(&self, keys: Vec<String>) {

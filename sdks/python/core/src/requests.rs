@@ -131,10 +131,9 @@ impl Replier {
     }
 
     /// Returns once requests can arrive, or the replier has stopped.
-    fn start(&self, handler: &Handler, concurrency: u32, patience: f64, waits_later: bool) -> PyResult<Call> {
+    fn start(&self, handler: &Handler, concurrency: u32, reconnect_timeout: Option<f64>) -> PyResult<Call> {
         let replier = self.link.client()?.replier(&self.name).concurrency(concurrency);
-        let replier = replier.patience(duration("reconnect_timeout", patience)?);
-        let replier = if waits_later { replier.wait_out_later_outages() } else { replier };
+        let replier = replier.patience(crate::patience(reconnect_timeout)?);
         let serving = self.serving.get_or_init(Serving::default);
 
         let task = {

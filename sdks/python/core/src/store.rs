@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::call::Call;
 use crate::client::{Client, Link};
-use crate::duration;
 use crate::error::Failure;
+use crate::patience;
 use crate::runtime::PerProcess;
 
 type EntryFields = (String, Vec<u8>, String, SystemTime);
@@ -65,10 +65,10 @@ impl Store {
         self.changes(move |store| std::future::ready(Ok(store.list_with(&prefix, options).map_ok(Change::Put).boxed())))
     }
 
-    fn watch(&self, prefix: String, only_new: bool, reconnect_timeout: f64) -> PyResult<Changes> {
+    fn watch(&self, prefix: String, only_new: bool, reconnect_timeout: Option<f64>) -> PyResult<Changes> {
         let mut options = WatchOptions::default();
         options.only_new = only_new;
-        options.patience = Some(duration("reconnect_timeout", reconnect_timeout)?);
+        options.patience = Some(patience(reconnect_timeout)?);
         Ok(self.changes(move |store| {
             let prefix = prefix.clone();
             async move { Ok(store.open_watch(&prefix, options).await?.boxed()) }

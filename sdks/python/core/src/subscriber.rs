@@ -8,7 +8,7 @@ use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, StreamExt as _};
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
-use quorate_client::{ClientError, SubscriberControl};
+use quorate_client::{ClientError, HandlerError, SubscriberControl};
 use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -21,7 +21,7 @@ use crate::envelope::Opener;
 use crate::error::Failure;
 use crate::handlers::{Handler, Raised};
 use crate::runtime::{self, PerProcess, Process};
-use crate::{FOREVER, duration};
+use crate::{duration, patience};
 
 /// In the Rust SDK, an `extend_for` of zero would also stop the supervision of handlers.
 const EXTEND_FOR_MIN: Duration = Duration::from_millis(1);
@@ -35,7 +35,7 @@ pub(crate) struct Subscriber {
 struct SubscriberSettings {
     link: Link,
     subscription: String,
-    outstanding: (u32, u64),
+    outstanding: (Option<u32>, u64),
     extend_for: Duration,
     reconnect_timeout: Duration,
     shutdown_timeout: Duration,
@@ -75,12 +75,11 @@ impl Consumption {
     async fn build(&self) -> Result<quorate_client::Subscriber, Failure> {
         let settings = &self.settings;
         let (messages, bytes) = settings.outstanding;
-        let builder = settings.link.client()?.subscriber(settings.subscription.clone());
-        let builder = builder.outstanding_messages(messages).outstanding_bytes(bytes).extend_for(settings.extend_for);
-        let builder = match settings.reconnect_timeout {
-            FOREVER => builder.wait_out_outages(),
-            timeout => builder.patience(timeout),
-        };
+        let builder = settings.link.client()?.subscriber(settings.subscription.clone()).outstanding_bytes(bytes);
+        let mut builder = builder.extend_for(settings.extend_for).patience(settings.reconnect_timeout);
+        if let Some(messages) = messages {
+            builder = builder.outstanding_messages(messages);
+        }
         Ok(builder.build().await?)
     }
 
@@ -115,18 +114,10 @@ impl Consumption {
         &self,
         handler: &Handler,
         delivery: quorate_client::Delivery,
-    ) -> impl Future<Output = Result<(), Raised>> + use<> {
+    ) -> impl Future<Output = Result<(), HandlerError>> + use<> {
         let delivered = self.deliver(delivery);
         let handler = handler.clone();
-        async move {
-            let delivered = delivered.await;
-            let lease = delivered.3.0.clone();
-            let outcome = handler.call(delivered, |_| Ok(())).await;
-            if let Err(Raised { text, is_permanent: true }) = &outcome {
-                drop(lease.settle_with(false, |delivery| delivery.dead_letter(text.clone()).boxed()));
-            }
-            outcome
-        }
+        async move { handler.call(delivered.await, |_| Ok(())).await.map_err(Raised::into_error) }
     }
 
     async fn shut_down(self: Arc<Self>) {
@@ -170,9 +161,9 @@ impl Subscriber {
     fn new(
         client: &Client,
         subscription: String,
-        outstanding: (u32, u64),
+        outstanding: (Option<u32>, u64),
         extend_for: f64,
-        reconnect_timeout: f64,
+        reconnect_timeout: Option<f64>,
         shutdown_timeout: f64,
         opener: Option<&Opener>,
     ) -> Result<Self, Failure> {
@@ -181,7 +172,7 @@ impl Subscriber {
             subscription,
             outstanding,
             extend_for: duration("extend_for", extend_for)?.max(EXTEND_FOR_MIN),
-            reconnect_timeout: duration("reconnect_timeout", reconnect_timeout)?,
+            reconnect_timeout: patience(reconnect_timeout)?,
             shutdown_timeout: duration("shutdown_timeout", shutdown_timeout)?,
             opener: opener.map(|opener| opener.inner.clone()),
         };

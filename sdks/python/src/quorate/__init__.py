@@ -8,7 +8,7 @@ from ._blocking import Client
 from ._client import AsyncClient
 from ._credentials import Tls
 from ._envelope import Envelope, Opener, Sealer
-from ._errors import PermanentError, QuorateError
+from ._errors import PermanentError, QuorateError, RetryAfter
 from ._keyring import Keyring, KeyService, SealingKey, Signer
 from ._message import Blob, Message, MessageOptions, Payload, ReceivedMessage, Start
 from ._publisher import AsyncPublisher, Published, Publisher
@@ -35,6 +35,7 @@ lazy from ._bus import AsyncBus, Bus
 lazy from ._bus_handler import BusCall, HandlerOptions
 lazy from ._delivery import AsyncDelivery, Delivery, Settled
 lazy from ._message_status import AsyncMessages, Cancellation, Messages, MessageState, MessageStatus
+lazy from ._middleware import Middleware
 lazy from ._reader import AsyncReader, Reader
 lazy from ._requests import AsyncReplier, Gathered, Replier, Request
 lazy from ._saga import Saga, SagaCall, SagaFailure, SagaState, SagaStatus, Step
@@ -43,6 +44,7 @@ lazy from ._schemas import AsyncSchemas, SchemaCompatibility, Schemas, SchemaTyp
 lazy from ._store import AsyncStore, Store
 lazy from ._streams import Aggregate, AsyncStreams, Streams
 lazy from ._subscriber import AsyncSubscriber, Subscriber
+lazy from ._task import AsyncTask, AsyncTaskHandle, SentId, SubmitOptions, Task, TaskError, TaskHandle
 lazy from ._transaction import AsyncTransaction, Committed, Transaction
 lazy from ._watch import AsyncWatch, CaughtUp, Change, Deleted, Entry, Reset, Watch
 
@@ -62,6 +64,8 @@ __all__ = [
     "AsyncStreams",
     "AsyncSubscriber",
     "AsyncSubscriptions",
+    "AsyncTask",
+    "AsyncTaskHandle",
     "AsyncTopics",
     "AsyncTransaction",
     "AsyncWatch",
@@ -92,6 +96,7 @@ __all__ = [
     "MessageState",
     "MessageStatus",
     "Messages",
+    "Middleware",
     "Opener",
     "Payload",
     "PermanentError",
@@ -107,6 +112,7 @@ __all__ = [
     "Reset",
     "Retention",
     "Retry",
+    "RetryAfter",
     "Saga",
     "SagaCall",
     "SagaFailure",
@@ -120,15 +126,20 @@ __all__ = [
     "Schemas",
     "Sealer",
     "SealingKey",
+    "SentId",
     "Settled",
     "Signer",
     "Start",
     "Step",
     "Store",
     "Streams",
+    "SubmitOptions",
     "Subscriber",
     "SubscriptionSettings",
     "Subscriptions",
+    "Task",
+    "TaskError",
+    "TaskHandle",
     "Tls",
     "TopicSettings",
     "Topics",

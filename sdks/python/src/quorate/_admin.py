@@ -112,7 +112,7 @@ class TopicSettings(TypedDict, total=False):
 
     Attributes:
         partitions: 1 to 1,000. Default 1. Adding partitions changes which partition a key maps to.
-        replication_factor: Default 3, or 1 in a cluster of fewer than three nodes.
+        replication_factor: Default 3, but 1 until the cluster has three nodes.
         retention: Default: that of the cluster, usually no limit. It replaces the default `acknowledged_retention`, so
             pass that too if acknowledged messages should still go after seven days.
         max_message_bytes: At most 16 MiB. Default 1 MiB.
@@ -249,10 +249,14 @@ class AsyncTopics:
         pages = await all_pages(self._core, v1.ListTopicsRequest(), v1.ListTopicsResponse)
         return [item for page in pages for item in page.topics]
 
-    async def update(self, name: str, **settings: Unpack[TopicSettings]) -> v1.Topic:
-        """Changes the given settings."""
+    async def update(self, name: str, *, force: bool = False, **settings: Unpack[TopicSettings]) -> v1.Topic:
+        """Changes the given settings.
+
+        Without `force`, more partitions fail with `WOULD_MOVE_KEYS` while messages with ordering keys are unfinished,
+        or deduplication ids are within their window.
+        """
         mask = FieldMask(paths=list(settings))
-        request = v1.UpdateTopicRequest(topic=_topic(name, settings), update_mask=mask)
+        request = v1.UpdateTopicRequest(topic=_topic(name, settings), update_mask=mask, force=force)
         topic = (await call(self._core, request, v1.UpdateTopicResponse)).topic
         await self._core.refresh_topic(name)
         return topic
@@ -287,7 +291,7 @@ class AsyncSubscriptions:
         topic: str,
         *,
         start: Start | None = None,
-        ordered: bool = False,
+        ordered: bool = True,
         paused: bool = False,
         if_missing: bool = False,
         **settings: Unpack[SubscriptionSettings],
@@ -295,8 +299,8 @@ class AsyncSubscriptions:
         """Creates a subscription that gets the topic's messages from `start` on.
 
         Without `start`, it gets new messages, and in a queue also the jobs that nobody has handled.
-        An `ordered` one delivers the messages of each ordering key in order. With `if_missing`, an existing
-        subscription of this topic stays as it is.
+        It delivers the messages of each ordering key in order, unless `ordered` is false. With `if_missing`, an
+        existing subscription of this topic stays as it is.
         """
         wire = _subscription(name, settings)
         wire.topic, wire.ordered, wire.paused = topic, ordered, paused

@@ -85,7 +85,12 @@ class Client(_Context[AsyncClient]):
     close = _blocking(AsyncClient.close)
 
     def projection(
-        self, name: str, topic: str, *, keyring: KeyService | Opener | None = None, reconnect_timeout: float = 60
+        self,
+        name: str,
+        topic: str,
+        *,
+        keyring: KeyService | Opener | None = None,
+        reconnect_timeout: float | None = None,
     ) -> Subscriber:
         """Returns a subscriber that feeds a read model with a topic's events; see `AsyncClient.projection`."""
         return Subscriber(

@@ -31,7 +31,6 @@ lazy from ._streams import AsyncStreams
 lazy from ._subscriber import AsyncSubscriber
 lazy from ._transaction import AsyncTransaction
 
-_DEFAULT_RETRY = Exponential(0.1, 60)
 _BUS_RETRY = Exponential(1, 600)
 _READING_RPCS = ("Get", "List", "Test", "Plan", "Snapshot", "ReadStream", "WhoAmI", "Trace", "Decode", "Diagnose")
 
@@ -138,9 +137,9 @@ class AsyncClient:
             buffer_bytes: The most bytes of messages without an outcome. Beyond it, `send` waits.
             timeout: The time for all attempts to publish a message.
             keyring: Seals each message. The topic's size limit applies to the envelope.
-            pause_keys_on_failure: Once a queued message has failed, the other queued and later ones of its ordering key
-                fail with `KEY_PAUSED`, until `resume_keys`. Beyond 10,000 paused keys, all keys are paused. A key has
-                only one message with a deduplication id in flight.
+            pause_keys_on_failure: Once a queued message has failed, the other queued ones of its ordering key always
+                fail with `KEY_PAUSED`. With this option, so do later ones, until `resume_keys`. Beyond 10,000 paused
+                keys, all keys are paused. A key has only one message with a deduplication id in flight.
         """
         settings = (batch_messages, batch_bytes, buffer_bytes, timeout, as_sealer(keyring), pause_keys_on_failure)
         return self._adopt(AsyncPublisher(self._core, topic, *settings))
@@ -149,21 +148,23 @@ class AsyncClient:
         self,
         subscription: str,
         *,
-        outstanding_messages: int = 1_000,
+        outstanding_messages: int | None = None,
         outstanding_bytes: int = 64 << 20,
         extend_for: float = 3_600,
-        reconnect_timeout: float = 60,
+        reconnect_timeout: float | None = None,
         shutdown_timeout: float = 30,
         keyring: KeyService | Opener | None = None,
     ) -> AsyncSubscriber:
         """Returns a subscriber. All subscribers of a subscription share its messages.
 
         Args:
-            outstanding_messages: The most prefetched and unsettled messages, but at least one per leader.
+            outstanding_messages: A fixed limit on the prefetched and unsettled messages, but at least one per leader.
+                By default, it prefetches four times its concurrency, or the size of its batches. For fast handlers,
+                that grows to about 100 ms of work, but at most 1,000 messages.
             outstanding_bytes: The most bytes of their data. The last message may exceed it.
             extend_for: How long a message's lease is extended once the application has it. Then it is redelivered.
             reconnect_timeout: How long the subscriber waits for a node, or for a partition's leader, before it fails.
-                With `math.inf`, it waits out any outage, also at its start.
+                By default, it waits out any outage, also at its start.
             shutdown_timeout: How long closing waits for running handlers.
             keyring: Opens each message; see `ReceivedMessage.envelope_error`.
         """
@@ -235,11 +236,7 @@ class AsyncClient:
     def replier(
         self, name: str, *, reconnect_timeout: float | None = None, shutdown_timeout: float = 30
     ) -> AsyncReplier:
-        """Returns a replier for the requests of this name. The timeouts are those of `subscriber`.
-
-        Without `reconnect_timeout`, `run` fails after an outage of 60 s, and a replier whose `start` has returned
-        waits out any outage.
-        """
+        """Returns a replier for the requests of this name. The timeouts are those of `subscriber`."""
         return self._adopt(AsyncReplier(self._core, name, reconnect_timeout, shutdown_timeout))
 
     def transaction(self, id: str | None = None) -> AsyncTransaction:
@@ -260,18 +257,19 @@ class AsyncClient:
         return AsyncStore(self._core, name, self._adopt)
 
     async def projection(
-        self, name: str, topic: str, *, keyring: KeyService | Opener | None = None, reconnect_timeout: float = 60
+        self,
+        name: str,
+        topic: str,
+        *,
+        keyring: KeyService | Opener | None = None,
+        reconnect_timeout: float | None = None,
     ) -> AsyncSubscriber:
         """Returns a subscriber that feeds a read model with a topic's events, in the order of each stream.
 
         It creates an ordered subscription from the first event on, unless that exists. An event whose handler fails is
         retried forever, and blocks only its own stream. `subscriptions.seek(name, "earliest")` replays all events.
         """
-        found = await self.subscriptions.create(
-            name, topic, start="earliest", ordered=True, retry=_DEFAULT_RETRY, if_missing=True
-        )
-        if not found.ordered:
-            raise ValueError(f"subscription {name!r} exists, and isn't ordered")
+        await self._core.create_projection(name, topic, reconnect_timeout)
         return self.subscriber(name, keyring=keyring, reconnect_timeout=reconnect_timeout)
 
     def bus(
@@ -316,7 +314,10 @@ class AsyncClient:
         return await call(self._core, request, response_type, idempotent=idempotent)
 
     async def close(self) -> None:
-        """Closes everything that the client has created, and then its connections. Raises what a flush raises."""
+        """Closes everything that the client has created, and then its connections.
+
+        Its publishers first send what they have buffered. Raises the first failure, as a flush does.
+        """
         errors = []
         try:
             # Handlers may create publishers until they end.

@@ -32,7 +32,7 @@ class BaseDelivery(ReceivedMessage):
     _core: core.Delivery | None = None
 
     def __init__(self, delivered: core.Delivered, subscription: str, subscriber: object) -> None:
-        message, self.attempt, self.last_error, self._core = delivered
+        message, self.attempt, self.attempts_left, self.last_error, self._core = delivered
         super().__init__(message)
         self.subscription = subscription
         # A subscriber that is dropped returns its messages.
@@ -58,6 +58,7 @@ class AsyncDelivery(BaseDelivery):
 
     Attributes:
         attempt: 1 for the first delivery.
+        attempts_left: How many attempts may follow. With 0, a failure makes a dead letter. `None`: there is no limit.
         last_error: The error of the message's last nack, if any.
     """
 

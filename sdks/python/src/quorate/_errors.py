@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any
 lazy import logging
 
@@ -43,6 +44,23 @@ class PermanentError(Exception):
     Raised by an action, it makes the saga compensate at once. In a compensation, and in a subscription without a
     dead-letter policy, it is an ordinary failure.
     """
+
+
+class RetryAfter(Exception):
+    """Raised by the handler of a subscriber, an event or a task, it has the message retried after `delay`.
+
+    The delay is 0 to 12 hours, in seconds or as a `timedelta`. The attempt counts as failed, so the last one makes a
+    dead letter. The step of a saga keeps its own backoff.
+    """
+
+    def __init__(self, delay: float | timedelta, message: str = "") -> None:
+        seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
+        check_range("delay", seconds, 0, 12 * 3600)
+        super().__init__(delay, message)
+        self.delay, self.message = float(seconds), message
+
+    def __str__(self) -> str:
+        return self.message or f"{self.delay:g} s"
 
 
 def logger() -> logging.Logger:

@@ -12,6 +12,7 @@ class _Fake(BaseDelivery):
         data: object,
         *,
         attempt: int = 1,
+        attempts_left: int | None = None,
         last_error: str = "",
         lease_lost: bool = False,
         **options: Unpack[MessageOptions],
@@ -19,6 +20,7 @@ class _Fake(BaseDelivery):
         ReceivedMessage.__init__(self, made_up(as_message(data, options)))
         self.subscription = "fake"
         self.attempt = attempt
+        self.attempts_left = attempts_left
         self.last_error = last_error
         self.outcome: Outcome | None = None
         self.error = ""

@@ -13,7 +13,7 @@ lazy import concurrent.futures
 lazy import inspect
 
 from . import _core
-from ._errors import PermanentError, check_range, describe, logger
+from ._errors import PermanentError, RetryAfter, check_range, describe, logger
 from ._tracing import process_span
 
 _ERROR_BYTES_MAX = 1024
@@ -124,19 +124,35 @@ class Handler:
             if (argument := invocation.start()) is None:
                 return
             destination, attributes, arguments = self._prepare(argument)
-            with process_span(destination, attributes):
+            with process_span(destination, attributes, invocation):
                 result = self._function(*arguments)
                 if result is not None and inspect.isawaitable(result):
                     result = await self._on_loop(invocation, result)
             invocation.succeed(self._encode(result) if self._encode else None)
         except BaseException as error:
-            is_awaited = invocation.fail(describe(error, _ERROR_BYTES_MAX), isinstance(error, PermanentError))
+            attempt = invocation.attempt()
+            is_permanent = isinstance(error, PermanentError)
+            delay = error.delay if isinstance(error, RetryAfter) else None
+            is_awaited = invocation.fail(describe(error, _ERROR_BYTES_MAX), is_permanent, delay)
             # Only in the main thread do these end the program. Elsewhere they would end just the thread or the loop.
             is_exit = isinstance(error, SystemExit | KeyboardInterrupt)
             if is_exit and threading.current_thread() is threading.main_thread():
                 raise
             if is_awaited or isinstance(error, Exception):
-                logger().warning("handler of %s failed", self._name, exc_info=True)
+                self._log_failure(error, attempt, is_awaited)
+
+    def _log_failure(self, error: BaseException, attempt: _core.Attempt | None, is_awaited: bool) -> None:
+        """Logs the end of a message's attempts as an error, so that error trackers report it."""
+        if attempt is None:
+            logger().warning("handler of %s failed", self._name, exc_info=error)
+            return
+        _, _, message_id, number, attempts_left = attempt
+        # The core has already logged the failure of an attempt that it no longer awaits.
+        if is_awaited and (attempts_left == 0 or isinstance(error, PermanentError)):
+            text, log = "handler of %s failed: message %s, attempt %d, the last", logger().error
+        else:
+            text, log = "handler of %s failed: message %s, attempt %d", logger().warning
+        log(text, self._name, message_id, number, exc_info=error)
 
     async def _on_loop(self, invocation: _core.Invocation, result: Awaitable[object]) -> object:
         if not self._is_coroutine:

@@ -7,7 +7,7 @@ import weakref
 from contextlib import suppress
 from typing import Protocol
 
-from . import _core
+from . import _core, _tracing
 from ._errors import QuorateError, logger
 from ._publisher import AsyncPublisher
 from ._sync import wait
@@ -53,6 +53,7 @@ def publishers(candidates: list[Child]) -> list[AsyncPublisher]:
 
 @atexit.register
 def _finish() -> None:
+    has_lost = False
     # A program that Ctrl-C has ended must not wait any longer.
     if not isinstance(getattr(sys, "last_exc", None), KeyboardInterrupt):
         # The consumers of an `AsyncClient` have ended with its event loop.
@@ -60,17 +61,49 @@ def _finish() -> None:
             with suppress(Exception):  # A consumer has logged its own failure.
                 wait(consumer.close())
         for publisher in publishers([child for child, core in children.copy().items() if not core.closed]):
-            _flush(publisher)
+            has_lost |= not _flush(publisher)
     _core.finish_logging()
+    if has_lost:
+        _exit_with_failure()
 
 
-def _flush(publisher: AsyncPublisher) -> None:
-    try:
-        publisher._core.flush_at_exit().wait()
-    except QuorateError as error:
-        logger().error("a publisher that wasn't closed has failed to store messages: %s", error)
+def _flush(publisher: AsyncPublisher) -> bool:
+    """Returns false if the publisher has lost a message, and the application has never used that message's future."""
+    publisher._core.flush_at_exit().wait()
     if publisher._sent and publisher._client.blocking:
         _receipts.in_thread.resolve()
+    # With spans, the SDK itself uses every future.
+    if not (publisher._core.has_unseen_failure() or _tracing.settings.spans):
+        return True
+    try:
+        publisher._core.report_failure()
+    except QuorateError as error:
+        logger().error("a publisher that wasn't closed has failed to store messages: %s", error)
+        return False
+    return True
+
+
+class _FailingExit:
+    """Ends the process with status 1 when it is destroyed. An `atexit` handler has no other way to set the status."""
+
+    def __init__(self) -> None:
+        # The interpreter may have cleared all globals by then.
+        self._streams, self._exit = (sys.stdout, sys.stderr), os._exit
+
+    def __del__(self) -> None:
+        try:
+            for stream in self._streams:
+                stream.flush()
+        finally:
+            self._exit(1)
+
+
+def _exit_with_failure() -> None:
+    # The interpreter clears `sys` last, after the other exit handlers have run and the application's files are closed.
+    failing_exit = vars(sys)["_quorate_exit"] = vars(sys).get("_quorate_exit") or _FailingExit()
+    if (util := sys.modules.get("multiprocessing.util")) and sys.modules["multiprocessing"].parent_process():
+        # A forked child of `multiprocessing` never clears its modules, but it runs this as its last step.
+        util.Finalize(None, failing_exit.__del__, exitpriority=-sys.maxsize)
 
 
 def _after_fork_in_child() -> None:

@@ -18,6 +18,9 @@ _MESSAGES_PER_TURN = 256
 
 # Keeps a publisher that the application has dropped until its messages are stored, so that its client can flush it.
 _sending: set[AsyncPublisher] = set()
+# Likewise keeps one that has lost a message, so that its client's `close` or the exit reports the loss.
+_failed: set[AsyncPublisher] = set()
+_FAILED_MAX = 1_000
 
 
 @dataclass(frozen=True)
@@ -81,7 +84,7 @@ class AsyncPublisher:
         except BaseException as error:
             end(error)
             raise
-        end(None)
+        end(published.message_id)
         return published
 
     async def send(self, data: object, **options: Unpack[MessageOptions]) -> asyncio.Future[Published]:
@@ -119,7 +122,7 @@ class AsyncPublisher:
         except BaseException as error:
             end(error)
             raise
-        future.add_done_callback(lambda done: end(_receipts.error_of(done)))
+        future.add_done_callback(lambda done: end(_receipts.error_of(done) or done.result().message_id))
         return future
 
     def _thread_future(self, receipt: _core.Receipt) -> concurrent.futures.Future[Published]:
@@ -136,7 +139,7 @@ class AsyncPublisher:
         future.receipt, future.resolver = receipt, self._on_loop
         return future
 
-    def _in_span(self, message: Message) -> tuple[Message, Callable[[BaseException | None], None]]:
+    def _in_span(self, message: Message) -> tuple[Message, _tracing.EndSpan]:
         message = copy.copy(message)
         message.attributes, end = _tracing.start_send_span(self._topic, message.attributes)
         return message, end
@@ -145,6 +148,7 @@ class AsyncPublisher:
         try:
             await self._core.flush(closes)
         finally:
+            _failed.discard(self)
             _forget_if_idle(self)
             # The caller expects the futures to be done, and their callbacks to have run.
             if self._sent and self._client.blocking:
@@ -184,3 +188,8 @@ def _forget_if_idle(publisher: AsyncPublisher) -> None:
     _sending.discard(publisher)
     if not publisher._core.is_idle():
         _sending.add(publisher)
+    elif publisher._core.has_unseen_failure():
+        if len(_failed) >= _FAILED_MAX:
+            _failed.difference_update([known for known in _failed.copy() if not known._core.has_unseen_failure()])
+        if len(_failed) < _FAILED_MAX:
+            _failed.add(publisher)

@@ -13,8 +13,6 @@ from ._signals import stop_on_signal
 from ._sync import _blocking, _forward, _Wrapper, wait
 from ._tracing import call_span, with_trace
 
-_RECONNECT_SECONDS = 60
-
 
 class Request(Payload):
     """A request to answer. `timeout` is the seconds that its sender still waited when it arrived."""
@@ -69,12 +67,22 @@ class AsyncReplier:
         The handler returns the reply: data, a `Message` with attributes, or `None` for no data. The sender gets an
         exception as `REQUEST_FAILED`. A handler that isn't a coroutine function runs in a thread.
         """
-        await self._start(handler, concurrency, waits_later=self._reconnect_timeout is None)
+        check_range("concurrency", concurrency, 1, 10_000)
+        if os.getpid() in self._handlers:
+            raise RuntimeError("the replier was already started")
+        calls = Handler(self._core, handler, concurrency, f"request {self._name}", self._prepare, _encode, self.stop)
+        self._handlers[os.getpid()] = calls
+        try:
+            await self._replier.start(calls.core, concurrency, self._reconnect_timeout)
+        except BaseException:
+            self.stop()
+            await calls.close()
+            raise
 
     async def run(self, handler: Callable[[Request], object], concurrency: int = 16) -> None:
         """Like `start`, but returns only after `stop` or cancellation, and closes the replier."""
         try:
-            await self._start(handler, concurrency, waits_later=False)
+            await self.start(handler, concurrency)
             await self._replier.stopping()
         finally:
             await self.close()
@@ -90,20 +98,6 @@ class AsyncReplier:
         finally:
             if handler := self._handlers.get(os.getpid()):
                 await handler.close()
-
-    async def _start(self, function: Callable[[Request], object], concurrency: int, *, waits_later: bool) -> None:
-        check_range("concurrency", concurrency, 1, 10_000)
-        if os.getpid() in self._handlers:
-            raise RuntimeError("the replier was already started")
-        handler = Handler(self._core, function, concurrency, f"request {self._name}", self._prepare, _encode, self.stop)
-        self._handlers[os.getpid()] = handler
-        patience = _RECONNECT_SECONDS if self._reconnect_timeout is None else self._reconnect_timeout
-        try:
-            await self._replier.start(handler.core, concurrency, patience, waits_later)
-        except BaseException:
-            self.stop()
-            await handler.close()
-            raise
 
     def _prepare(self, fields: tuple[bytes, dict[str, str], float]) -> tuple[str, Mapping[str, str], tuple[Request]]:
         return self._name, fields[1], (Request(*fields),)

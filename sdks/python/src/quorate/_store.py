@@ -55,15 +55,16 @@ class AsyncStore:
         while fields := await entries.next():
             yield Entry(*fields)
 
-    def watch(self, prefix: str = "", *, only_new: bool = False, reconnect_timeout: float = 60) -> AsyncWatch:
+    def watch(self, prefix: str = "", *, only_new: bool = False, reconnect_timeout: float | None = None) -> AsyncWatch:
         """Returns a watch of the keys that begin with `prefix`.
 
         Args:
             only_new: Leaves out the changes before the watch's start, so it begins with `CaughtUp`.
-            reconnect_timeout: How long the watch tries to reconnect before it fails. With `math.inf`, it waits out any
+            reconnect_timeout: How long the watch tries to reconnect before it fails. By default, it waits out any
                 outage.
         """
-        check_range("reconnect_timeout", reconnect_timeout, 0, math.inf)
+        if reconnect_timeout is not None:
+            check_range("reconnect_timeout", reconnect_timeout, 0, math.inf)
         return self._adopt(AsyncWatch(self._store.watch(prefix, bool(only_new), reconnect_timeout)))
 
     def _list(self, prefix: str, keys_only: bool, page_size: int, by_revision: bool) -> _core.Changes[_core.Entry]:

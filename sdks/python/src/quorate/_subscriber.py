@@ -11,6 +11,9 @@ from ._tracing import call_span
 lazy from ._handler import Handler, check_limits
 lazy from ._signals import stop_on_signal
 
+# The largest prefetch window of a subscriber without `outstanding_messages`.
+_WINDOW_MAX = 1_000
+
 
 class AsyncSubscriber:
     """Receives the messages of a subscription, and extends their leases. From `client.subscriber`.
@@ -22,19 +25,22 @@ class AsyncSubscriber:
         self,
         client: _core.Client,
         subscription: str,
-        outstanding_messages: int,
+        outstanding_messages: int | None,
         outstanding_bytes: int,
         extend_for: float,
-        reconnect_timeout: float,
+        reconnect_timeout: float | None,
         shutdown_timeout: float,
         opener: _core.Opener | None,
     ) -> None:
-        check_range("outstanding_messages", outstanding_messages, 1, 100_000)
+        if outstanding_messages is not None:
+            check_range("outstanding_messages", outstanding_messages, 1, 100_000)
         check_range("outstanding_bytes", outstanding_bytes, 1, 1 << 40)
         check_number("extend_for", extend_for)
-        check_number("reconnect_timeout", reconnect_timeout)
+        if reconnect_timeout is not None:
+            check_number("reconnect_timeout", reconnect_timeout)
         check_number("shutdown_timeout", shutdown_timeout)
-        self._client, self._name, self._outstanding_messages = client, subscription, outstanding_messages
+        self._client, self._name = client, subscription
+        self._batch_max = outstanding_messages or _WINDOW_MAX
         outstanding = (outstanding_messages, outstanding_bytes)
         times = (extend_for, reconnect_timeout, shutdown_timeout)
         self._core = _core.Subscriber(client, subscription, outstanding, *times, opener)
@@ -50,9 +56,10 @@ class AsyncSubscriber:
     ) -> None:
         """Calls `handler` for each message, at most `concurrency` at a time, until `stop` or cancellation.
 
-        A return acknowledges the message, and an exception nacks it, unless the handler has settled it. A handler that
-        isn't a coroutine function runs in a thread. In an ordered subscription, each key has one handler at a time.
-        A message that the keyring can't open is nacked without a call. The subscriber is closed at the end.
+        A return acknowledges the message, and an exception nacks it, unless the handler has settled it.
+        `RetryAfter` and `PermanentError` choose the retry. A handler that isn't a coroutine function runs in a thread.
+        In an ordered subscription, each key has one handler at a time. A message that the keyring can't open is nacked
+        without a call. The subscriber is closed at the end.
 
         Args:
             timeout: After this time, a call counts as failed, and a coroutine is cancelled. A thread can't be
@@ -135,7 +142,7 @@ class AsyncSubscriber:
             await handler.close()
 
     async def _fetch[D: BaseDelivery](self, kind: type[D], n: int, timeout: float) -> list[D]:
-        check_range("n", n, 1, self._outstanding_messages)
+        check_range("n", n, 1, self._batch_max)
         check_range("timeout", timeout, 0, 86_400)
         with call_span("receive", await self._core.start()):
             return [kind(delivered, self._name, self) for delivered in await self._core.fetch(n, timeout)]
