@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_model::limits::META_COMMAND_BYTES_MAX;
+use quorate_model::limits::{META_COMMAND_BYTES_MAX, REPLICATION_FACTOR_DEFAULT};
 use quorate_model::meta::catalog::{CatalogCommand, Kind, Owner, ResourceChange};
 use quorate_model::meta::import::{ImportChange, ImportCommand};
 use quorate_model::meta::kept_time::KEPT_TIME_LEVEL;
@@ -81,7 +81,10 @@ pub(crate) fn topic(original: &Original, target: &ClusterMap) -> Result<Vec<Impo
     let wanted = settings_of_copy(original, target);
 
     let Some(copy) = original.copy_in(target)? else {
-        let replication_factor = Some(self::replication_factor(replication_factor, target));
+        // A copy that gets one replica only for lack of nodes chooses none, so that it grows with its cluster.
+        let possible = self::replication_factor(replication_factor, target);
+        let lacks_nodes = possible == 1 && replication_factor >= REPLICATION_FACTOR_DEFAULT;
+        let replication_factor = (!lacks_nodes && !original.map.awaits_nodes(id)).then_some(possible);
         let labels = labels.clone();
         let name = name_before_deletion(original, target).unwrap_or(name);
         let topic = NewTopic {

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
-use crate::support::{Cluster, User, eventually};
+use crate::support::{Cluster, User, eventually, shell};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use quorate_client::{Client, Message, Settled, Start, SubscriptionSpec, TopicSpec};
@@ -206,7 +206,7 @@ fn a_dead_node_is_replaced_and_every_node_is_restarted_in_turn() {
     while_metadata_leader_dies(&cluster, &["node", "replace", "3", "4"]);
     assert_eq!(replica_count(&cluster, 4), u64::from(PARTITIONS) + 1, "every partition, and the metadata");
     // The publisher and subscriber must discover the new partitions.
-    cluster.run(&["topic", "update", "orders", "--partitions", "9"]).ok();
+    cluster.run(&["topic", "update", "orders", "--partitions", "9", "--yes"]).ok();
     cluster.wait_healthy();
 
     // `roll` must notice that its command didn't restart the node, even though the node is healthy.
@@ -287,4 +287,28 @@ fn a_removed_node_is_not_restarted_and_its_id_is_not_reused() {
     let numbers: Vec<u64> = nodes.iter().map(|node| node["node_id"].as_u64().unwrap()).collect();
     assert_eq!(numbers, [1, 2, 3, 5]);
     user.run(&["dev", "stop"]).ok();
+}
+
+#[test]
+fn a_topic_that_chose_no_replication_factor_grows_with_its_cluster_also_after_a_restore() {
+    let source = Cluster::start(1);
+    let cluster = Cluster::start(1);
+    let directory = source.user().home();
+    let run = |cluster: &Cluster, commands: &str| shell(cluster, directory, commands);
+    run(
+        &source,
+        "quorate topic create restored; quorate topic create chosen --replication-factor 1
+quorate pub restored kept; quorate backup create backup",
+    );
+    run(&cluster, "quorate restore backup; quorate topic create new");
+    for _ in 0..2 {
+        cluster.line("dev join").ok();
+    }
+
+    let replicas = |topic: &str| {
+        let shown = cluster.line(&format!("topic get {topic} -o json")).ok().object();
+        shown["partition_status"][0]["replica_node_ids"].as_array().unwrap().len()
+    };
+    eventually("the topics grow", || (["new", "restored", "chosen"].map(replicas) == [3, 3, 1]).then_some(()));
+    assert_eq!(cluster.line("read restored --exit -o raw").ok().text(), "kept\n");
 }

@@ -11,6 +11,7 @@ mod checkpoint_formats;
 mod controls;
 mod coordinator;
 mod deduplication_windows;
+mod default_replicas;
 mod delivery_reference;
 mod encodings;
 mod exclusions;

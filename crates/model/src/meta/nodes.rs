@@ -104,6 +104,7 @@ impl MetaMachine {
             NodeCommand::Undrain { node } => {
                 self.known_node(node)?;
                 let changed = self.nodes.draining.remove(&node).is_some();
+                self.grow_awaiting_topics();
                 Ok(self.reply_with_version(changed))
             }
             NodeCommand::Remove { node } => self.remove_node(node),
@@ -177,6 +178,7 @@ impl MetaMachine {
                 self.unpin_all();
             }
             self.raise_level();
+            self.grow_awaiting_topics();
             self.version += 1;
         }
         Ok(MetaReply::NodeRegistered { node, version: self.version })

@@ -3,6 +3,7 @@
 pub mod assigned;
 pub mod cleanup;
 pub mod deduplication;
+mod default_replicas;
 pub mod kafka_export;
 pub mod kafka_settings;
 pub mod kept_time;
@@ -15,7 +16,7 @@ pub mod unhandled;
 
 use std::sync::Arc;
 
-use super::cleanup::Cleanup;
+use super::cleanup::{Cleanup, CleanupChange};
 use super::kafka_settings::KafkaSettings;
 use super::requests::{Request, RequestKind};
 use super::topic_options::TopicOptions;
@@ -72,14 +73,7 @@ impl MetaMachine {
         new.check()?;
         window_ms.map_or(Ok(()), deduplication::check)?;
         let kafka = kafka.unwrap_or_default();
-        let change = change.unwrap_or_default();
-        let cleanup = Cleanup::default().changed(change, &kafka);
-        if !kafka.0.is_empty() {
-            // A keyed topic that is compacted from its creation on is a key-value store.
-            self.check_kafka_settings(None, is_keyed && !cleanup.compacts, &kafka)?;
-            kafka.check_retention(new.retention)?;
-        }
-        cleanup.check(change, &kafka, new.retention)?;
+        let cleanup = self.checked_cleanup(&new, is_keyed, &kafka, change.unwrap_or_default())?;
         let replication_factor = self.replication_factor(new.replication_factor)?;
         if new.name.counts_against_limits() {
             self.check_room_for_topic()?;
@@ -106,9 +100,30 @@ impl MetaMachine {
         }
         self.set_kafka_settings(id, kafka);
         self.set_cleanup(id, cleanup, false);
+        if new.replication_factor.is_none() {
+            self.await_nodes(&topic);
+        }
         self.requests.remember(request, id);
         self.topics.insert(new.name, Arc::clone(&topic));
         Ok(MetaReply::TopicCreated { topic, existing: false })
+    }
+
+    /// Checks a new topic's Kafka settings together with its queue and compaction settings, and returns the latter.
+    fn checked_cleanup(
+        &self,
+        new: &NewTopic,
+        is_keyed: bool,
+        kafka: &KafkaSettings,
+        change: CleanupChange,
+    ) -> Result<Cleanup, MetaRejected> {
+        let cleanup = Cleanup::default().changed(change, kafka);
+        if !kafka.0.is_empty() {
+            // A keyed topic that is compacted from its creation on is a key-value store.
+            self.check_kafka_settings(None, is_keyed && !cleanup.compacts, kafka)?;
+            kafka.check_retention(new.retention)?;
+        }
+        cleanup.check(change, kafka, new.retention)?;
+        Ok(cleanup)
     }
 
     pub(super) fn update_topic(&mut self, change: TopicChange) -> Result<MetaReply, MetaRejected> {
@@ -155,7 +170,8 @@ impl MetaMachine {
         let is_window_changed = window_ms.is_some_and(|window_ms| self.set_window(changed.id, window_ms));
         let is_kafka_changed = kafka.is_some_and(|settings| self.set_kafka_settings(changed.id, settings));
         let is_cleanup_changed = self.set_cleanup(changed.id, cleanup, cleanup_change.compacts_now);
-        let is_option_changed = is_window_changed || is_kafka_changed || is_cleanup_changed;
+        let is_factor_chosen = change.replication_factor.is_some() && self.stop_awaiting_nodes(changed.id);
+        let is_option_changed = is_window_changed || is_kafka_changed || is_cleanup_changed || is_factor_chosen;
 
         // An update that changes nothing leaves the etag alone, so that repeating one is harmless.
         if is_option_changed || self.topics.get(name).is_none_or(|topic| changed != **topic) {

@@ -84,7 +84,7 @@ pub(super) struct Target {
     /// Number of partitions of the new topic [default: 3]
     #[arg(long, value_name = "COUNT", conflicts_with = "topic", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) partitions: Option<u32>,
-    /// Number of replicas of each partition of the new topic [default: 3, or 1 in a cluster of fewer than 3 nodes]
+    /// Number of replicas of each partition of the new topic [default: 3, but 1 until the cluster has 3 nodes]
     #[arg(long, value_name = "COUNT", conflicts_with = "topic", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) replication_factor: Option<u32>,
     /// Keep the new topic and its messages

@@ -2,13 +2,14 @@
 //!
 //! In this file, a *command* is a run of the command line that makes a backup or a mirror, and not a Raft command.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
+use crate::ids::TopicId;
 use crate::limits::CHECKPOINT_BYTES_MAX;
 use crate::meta::schedules::{Schedule, Schedules, Timing};
 use crate::names::ScheduleName;
@@ -19,6 +20,7 @@ const VERSION: u8 = 1;
 
 /// The tags of the parts. They are never reused.
 const INTERVAL_STARTS: u8 = 1;
+const AWAITING_NODES: u8 = 2;
 
 /// The settings that the commands of 0.4.0 can't decode. Backups contain them.
 ///
@@ -27,6 +29,8 @@ const INTERVAL_STARTS: u8 = 1;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LaterSettings {
     interval_starts: BTreeMap<ScheduleName, IntervalStart>,
+    /// The topics that get the default replication factor once their cluster has enough nodes.
+    pub(super) awaiting_nodes: BTreeSet<TopicId>,
 }
 
 /// Feature level 5 can't store an interval with a start, so such a schedule is exported without its start, and paused.
@@ -40,11 +44,14 @@ struct IntervalStart {
 impl LaterSettings {
     /// Encodes the settings for a backup or a mirror. Empty if there are none.
     pub fn encode(&self) -> Bytes {
-        if self.interval_starts.is_empty() {
-            return Bytes::new();
+        let mut parts = Vec::new();
+        if !self.interval_starts.is_empty() {
+            parts.push(Payload(codec::encode(INTERVAL_STARTS, &self.interval_starts)));
         }
-        let parts = vec![Payload(codec::encode(INTERVAL_STARTS, &self.interval_starts))];
-        codec::encode(VERSION, &parts)
+        if !self.awaiting_nodes.is_empty() {
+            parts.push(Payload(codec::encode(AWAITING_NODES, &self.awaiting_nodes)));
+        }
+        if parts.is_empty() { Bytes::new() } else { codec::encode(VERSION, &parts) }
     }
 
     /// Decodes [`LaterSettings::encode`].
@@ -57,6 +64,8 @@ impl LaterSettings {
         for Payload(part) in &parts {
             if part.first() == Some(&INTERVAL_STARTS) {
                 settings.interval_starts = codec::decode(WHAT, INTERVAL_STARTS, CHECKPOINT_BYTES_MAX, part)?;
+            } else if part.first() == Some(&AWAITING_NODES) {
+                settings.awaiting_nodes = codec::decode(WHAT, AWAITING_NODES, CHECKPOINT_BYTES_MAX, part)?;
             }
         }
         Ok(settings)
@@ -76,7 +85,7 @@ impl LaterSettings {
             schedule.is_paused = true;
             schedules.insert(name.clone(), Arc::new(schedule));
         }
-        Self { interval_starts }
+        Self { interval_starts, ..Self::default() }
     }
 
     /// Undoes [`LaterSettings::take_from`].

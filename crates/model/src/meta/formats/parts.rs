@@ -119,4 +119,6 @@ parts! {
     20 => ended_periods: crate::meta::schedules::PeriodsBySchedule, Statistics;
     /// The `tls.names` of each node that has any.
     21 => tls_names: BTreeMap<NodeId, Vec<String>>, Nodes;
+    /// The topics that get the default replication factor once the cluster has enough nodes.
+    22 => awaiting_nodes: BTreeSet<TopicId>, Topics;
 }

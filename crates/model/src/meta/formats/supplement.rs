@@ -127,7 +127,8 @@ impl ClusterMap {
         }
 
         let mut schedules = self.schedules_for_export();
-        let later = LaterSettings::take_from(&mut schedules);
+        let mut later = LaterSettings::take_from(&mut schedules);
+        later.awaiting_nodes.clone_from(&self.parts.awaiting_nodes);
         MapSupplement {
             deduplication_windows,
             delivery_controls: self.details.to_controls(),
@@ -167,6 +168,7 @@ impl ClusterMap {
         parts.unhandled = level_5.unhandled;
         parts.share_groups = level_5.share_groups;
         parts.schedules = level_5.schedules;
+        parts.awaiting_nodes.clone_from(&later.awaiting_nodes);
         later.add_to(&mut parts.schedules);
         for (id, settings) in &level_5.subscriptions {
             parts.subscription_settings.get_or_default(id).extend(settings);
