@@ -16,7 +16,7 @@ def charge(order: Order, call: SagaCall) -> None:
     print("charged, with the idempotency key", call.key)
 
 
-with quorate.Client() as client, client.bus("shop", "orders", start_timeout=float("inf")) as bus:
+with quorate.Client() as client, client.bus("shop", "orders") as bus:
     bus.register_action_handler("reserve", lambda order: "shelf 3")
     bus.register_compensate_handler("release", lambda order: print("released", order["item"]))
     bus.register_action_handler("charge", charge, retry=quorate.Exponential(1, 30))

@@ -194,7 +194,8 @@ fn saga_commands_show_the_outcomes(cluster: &Cluster) {
 async fn a_python_worker_executes_tasks_and_saga_steps() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
-    let bus = Bus::open(client.clone(), "shop", "orders").await.unwrap();
+    let once = BusSettings { attempts: 1, ..BusSettings::default() };
+    let bus = Bus::open_with(client.clone(), "shop", "orders", once).await.unwrap();
     bus.register_action_handler("reserve", |_: Value, _| async { Ok::<_, String>("shelf 3") }).unwrap();
     bus.register_compensate_handler("release", |_: Value, _| async { Ok::<_, String>(()) }).unwrap();
     bus.register_compensate_handler("refund", |_: Value, _| async { Ok::<_, String>(()) }).unwrap();
@@ -232,7 +233,8 @@ async fn a_python_worker_executes_tasks_and_saga_steps() {
 #[tokio::test(flavor = "multi_thread")]
 async fn services_exchange_requests_events_and_tasks() {
     let cluster = Cluster::start(1);
-    let users = Bus::open(cluster.client(), "shop", "users").await.unwrap();
+    let once = BusSettings { attempts: 1, ..BusSettings::default() };
+    let users = Bus::open_with(cluster.client(), "shop", "users", once).await.unwrap();
     let seen = Arc::new(Mutex::new(Vec::<String>::new()));
     let note = |service: &str| {
         let seen = Arc::clone(&seen);
@@ -277,8 +279,8 @@ async fn services_exchange_requests_events_and_tasks() {
     cluster.run(&["topic", "delete", "shop.events"]).ok();
     while !["users ben", "mails ben"].iter().all(|event| seen.lock().iter().any(|it| it == event)) {
         assert!(begun.elapsed() < Duration::from_secs(40), "{seen:?}");
-        // Publishing fails until a handler has created the topic again.
-        let _ = users.publish_event("registered", "ben").await;
+        // A service misses the events from before it has its subscription again.
+        users.publish_event("registered", "ben").await.unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     users.stop().await;

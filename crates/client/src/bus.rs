@@ -7,7 +7,8 @@
 //! | task | one worker, until it is done | topic `BUS.tasks`, a subscription for each task |
 //! | saga | one worker per step, in order | keyed topic `BUS.sagas`, a subscription per action and compensation |
 //!
-//! The broker's `SagaService` runs the sagas. docs/clients/bus-protocol.md specifies the bus for other languages.
+//! The broker's `BusService` creates these topics and subscriptions, and its `SagaService` runs the sagas.
+//! docs/clients/bus-protocol.md specifies the bus for other languages.
 
 mod attempts;
 mod definition;
@@ -15,33 +16,36 @@ mod event_options;
 mod execute;
 mod handler;
 mod handler_options;
+mod join;
+mod middleware;
 mod outcomes;
 mod raw;
 mod register;
-mod resources;
+mod results;
 mod saga;
 mod sagas;
 mod send;
 mod service;
 mod settings;
-mod task_checks;
 mod task_options;
 mod tasks;
+mod typed_task;
 mod work;
 
 pub use definition::Saga;
 pub use event_options::EventOptions;
-pub use handler::{HandlerError, MessageCall};
+pub use handler::{HandlerKind, MessageCall};
 pub use handler_options::HandlerOptions;
+pub use middleware::{Handled, HandlerCall, Proceed};
 pub use quorate_types::saga::{SagaFailure, SagaIntervention, SagaStatus, SagaStep, step};
-pub use raw::RawHandler;
+pub use raw::{RawAttempt, RawHandler};
 pub use saga::{SagaCall, SagaState};
 pub use sagas::{SagaQuery, Sagas};
 pub use settings::{BusOptions, BusSettings};
 pub use task_options::SubmitOptions;
 pub use tasks::{ScheduleOptions, ScheduleTarget};
+pub use typed_task::{Task, TaskHandle};
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_types::{NameError, TopicName};
@@ -49,10 +53,10 @@ use tokio::sync::Mutex as AsyncMutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::handler::{Kind, Registered};
+use self::handler::Registered;
+use self::join::SenderJoins;
+use self::middleware::MiddlewareChain;
 use self::outcomes::Outcomes;
-use self::resources::BusTopic;
-use self::task_checks::TaskChecks;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::outage::wait_out_for;
@@ -87,13 +91,8 @@ struct Parts {
     handlers: Mutex<Vec<Registered>>,
     /// Locked while handlers start, so that concurrent calls of [`Bus::start`] start none twice.
     starting: AsyncMutex<()>,
-    /// The topics that this bus has found or created. [`Bus::restore`] creates them again.
-    topics: Mutex<BTreeSet<BusTopic>>,
-    /// Whether publishing an event creates a missing topic; see [`Bus::on_demand`].
-    is_on_demand: bool,
-    /// The names of the subscriptions that are known to exist, by the kind and name of their handler.
-    known: Mutex<BTreeMap<(Kind, String), String>>,
-    task_checks: TaskChecks,
+    middleware: MiddlewareChain,
+    sender_joins: SenderJoins,
     outcomes: Outcomes,
     events: CachedPublisher,
     tasks: CachedPublisher,
@@ -108,11 +107,11 @@ struct Parts {
 type CachedPublisher = AsyncMutex<Option<Publisher>>;
 
 impl Bus {
-    /// Opens a bus for a service, and creates its topics if they aren't there. Services of one system use the same bus;
-    /// instances of one service have the same name, and share its events.
+    /// Opens a bus for a service. Services of one system use the same bus; instances of one service have the same name,
+    /// and share its events. This makes no call: the broker creates each topic and subscription when it is first used.
     ///
     /// # Errors
-    /// `INVALID_NAME`, or why the topics can't be created.
+    /// `INVALID_NAME`.
     pub async fn open(client: Client, bus: impl Into<String>, service: impl Into<String>) -> Result<Self, ClientError> {
         Self::open_with(client, bus, service, BusSettings::default()).await
     }
@@ -141,41 +140,26 @@ impl Bus {
         settings: BusSettings,
         options: BusOptions,
     ) -> Result<Self, ClientError> {
-        let bus = Self::build(client, bus.into(), service.into(), settings, options, false)?;
-        for topic in [BusTopic::Events, BusTopic::Tasks, BusTopic::Sagas] {
-            wait_out_for(bus.0.options.start_patience, &bus.0.name, || bus.ensure_topic(topic)).await?;
-        }
-        Ok(bus)
+        Self::new(client, bus, service, settings, options)
     }
 
-    /// Like [`open_with_options`](Self::open_with_options), but makes no call. The bus creates each topic whenever it
-    /// is needed and missing, so it needs no permissions on the topics that it doesn't use.
+    /// Like [`open_with_options`](Self::open_with_options), for a caller that isn't asynchronous.
     ///
     /// # Errors
-    /// `INVALID_NAME`, `INVALID_SETTING`.
-    pub fn on_demand(
+    /// As [`open_with`](Self::open_with).
+    pub fn new(
         client: Client,
         bus: impl Into<String>,
         service: impl Into<String>,
         settings: BusSettings,
         options: BusOptions,
     ) -> Result<Self, ClientError> {
-        Self::build(client, bus.into(), service.into(), settings, options, true)
-    }
-
-    fn build(
-        client: Client,
-        name: String,
-        service: String,
-        settings: BusSettings,
-        options: BusOptions,
-        is_on_demand: bool,
-    ) -> Result<Self, ClientError> {
+        let name = bus.into();
+        let service = service.into();
         settings.check()?;
         settings::check_timeout("delivery_timeout", options.delivery_timeout)?;
-        for name in [&name, &service].into_iter().chain(&options.ordered_tasks) {
-            check_name(name)?;
-        }
+        check_name(&name)?;
+        check_name(&service)?;
         Ok(Self(Arc::new(Parts {
             sagas: Sagas::of(&client, &name),
             client,
@@ -183,22 +167,20 @@ impl Bus {
             service,
             handlers: Mutex::default(),
             starting: AsyncMutex::default(),
-            topics: Mutex::default(),
-            is_on_demand,
-            known: Mutex::default(),
+            middleware: MiddlewareChain::default(),
+            sender_joins: SenderJoins::default(),
             outcomes: Outcomes::default(),
             events: CachedPublisher::default(),
             tasks: CachedPublisher::default(),
             settings,
             options,
-            task_checks: TaskChecks::default(),
             stopping: CancellationToken::new(),
             work: TaskTracker::new(),
         })))
     }
 
     /// Starts the handlers that were registered since the last call. When it returns, requests and messages reach them.
-    /// A [stop](Self::stop) ends the call.
+    /// It waits out an outage of the cluster. A [stop](Self::stop) ends the call.
     ///
     /// # Errors
     /// Why a subscription can't be created, or a request handler is refused.
@@ -216,12 +198,12 @@ impl Bus {
                     wait_out_for(patience, &name, || work::answer(&self.0, &name, &handler)).await?;
                 }
                 RawHandler::Event(handler) | RawHandler::Task(handler) => {
-                    wait_out_for(patience, &name, || self.ensure(kind, &name)).await?;
-                    work::handle(self, kind, name.clone(), handler);
+                    let subscription = wait_out_for(patience, &name, || self.join_as_handler(kind, &name)).await?;
+                    work::handle(self, kind, &name, subscription, handler);
                 }
                 RawHandler::Action(handler) | RawHandler::Compensation(handler) => {
-                    wait_out_for(patience, &name, || self.ensure(kind, &name)).await?;
-                    work::take_steps(self, kind, name.clone(), handler);
+                    wait_out_for(patience, &name, || self.join_as_handler(kind, &name)).await?;
+                    work::take_steps(self, kind, &name, handler);
                 }
             }
             let mut handlers = lock(&self.0.handlers);
@@ -253,12 +235,13 @@ impl Bus {
 
 impl Parts {
     /// The options of a handler; the defaults if this program has none of that name.
-    fn options_of(&self, kind: Kind, name: &str) -> HandlerOptions {
+    fn options_of(&self, kind: HandlerKind, name: &str) -> HandlerOptions {
         let handlers = lock(&self.handlers);
-        handlers.iter().find(|it| it.kind == kind && it.name == name).map(|it| it.options.clone()).unwrap_or_default()
+        let found = handlers.iter().find(|known| known.kind == kind && known.name == name);
+        found.map(|known| known.options.clone()).unwrap_or_default()
     }
 
-    fn concurrency_of(&self, kind: Kind, name: &str) -> u32 {
+    fn concurrency_of(&self, kind: HandlerKind, name: &str) -> u32 {
         self.options_of(kind, name).concurrency.unwrap_or(self.settings.concurrency)
     }
 }

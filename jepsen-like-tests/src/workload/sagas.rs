@@ -34,7 +34,12 @@ pub fn start(world: &mut dyn World, course: &RunState) {
 }
 
 async fn create(course: RunState) -> Result<(), ClientError> {
-    open(course.client()?).await.map(drop)
+    // Starting a handler creates the bus's topics.
+    let bus = open(course.client()?).await?;
+    bus.register_action_handler(STEPS[0].0, |(): (), _| async { Err::<(), _>("no saga has begun yet") })?;
+    bus.start().await?;
+    bus.stop().await;
+    Ok(())
 }
 
 async fn open(client: Client) -> Result<Bus, ClientError> {

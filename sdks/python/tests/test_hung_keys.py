@@ -141,7 +141,7 @@ def test_a_thread_of_a_bus_keeps_its_key_beyond_its_timeout(client: Client) -> N
             may_end.wait(TIMEOUT)
         finished.put(data)
 
-    bus = client.bus("shop", "mailer", ordered_tasks=["mail"])
+    bus = client.bus("shop", "mailer")
     for data in ("first", "next"):
         bus.submit_task("mail", data, key="ann")
     [subscription] = (it.name for it in client.subscriptions.list("shop.tasks"))

@@ -26,7 +26,7 @@ def test_a_task_is_delivered_after_its_subscription_was_deleted(client: Client) 
 
 
 def test_a_task_has_an_id_a_key_and_an_expiry(client: Client) -> None:
-    bus, calls = client.bus("shop", "mailer", ordered_tasks=["mail"]), Queue[quorate.BusCall]()
+    bus, calls = client.bus("shop", "mailer", retry=0.05), Queue[quorate.BusCall]()
     bus.submit_task("mail", "expired", key="ann", expire=-60)
     first = bus.submit_task("mail", "fails once", key="ann", deduplication_id="1")
     assert bus.submit_task("mail", "again", key="ann", deduplication_id="1") == first
@@ -41,9 +41,6 @@ def test_a_task_has_an_id_a_key_and_an_expiry(client: Client) -> None:
     with bus:
         for expected in ((first, 1, "ann", ""), (first, 2, "ann", "OSError"), (second, 1, "ann", "")):
             assert calls.get(timeout=TIMEOUT) == quorate.BusCall(*expected)
-    bus.submit_task("print", 1)
-    with fails("SUBSCRIPTION_EXISTS"):
-        client.bus("shop", "till", ordered_tasks=["print"]).submit_task("print", 2)
 
 
 def test_an_event_is_stored_once_for_its_id_and_key(client: Client) -> None:
@@ -57,13 +54,9 @@ def test_an_event_is_stored_once_for_its_id_and_key(client: Client) -> None:
     assert stored == [("ann", "first"), ("bob", "other key"), ("", "plain")]
 
 
-def test_a_service_with_an_ordered_subscription_handles_the_events_of_a_key_in_order(client: Client) -> None:
-    bus = client.bus("shop", "mailer")
+def test_a_service_handles_the_events_of_a_key_in_order(client: Client) -> None:
+    bus = client.bus("shop", "mailer", retry=0.05)
     handled = Queue[str]()
-    client.topics.create("shop.events")
-    client.subscriptions.create(
-        "shop.mailer.on.placed", "shop.events", filter='attributes.event == "placed"', ordered=True, retry=0.05
-    )
 
     def handle(text: str, call: quorate.BusCall) -> None:
         if text == "fails once" and call.attempt == 1:
@@ -71,9 +64,9 @@ def test_a_service_with_an_ordered_subscription_handles_the_events_of_a_key_in_o
         handled.put(text)
 
     bus.register_event_handler("placed", handle)
-    bus.publish_event("placed", "fails once", key="ann")
-    bus.publish_event("placed", "next", key="ann")
     with bus:
+        bus.publish_event("placed", "fails once", key="ann")
+        bus.publish_event("placed", "next", key="ann")
         assert [handled.get(timeout=TIMEOUT) for _ in range(2)] == ["fails once", "next"]
 
 

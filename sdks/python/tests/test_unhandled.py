@@ -96,7 +96,6 @@ def test_a_bus_repeats_no_finished_task_and_loses_none_when_its_subscription_is_
 
     sender.submit_task("mail", "finished")
     assert work_until_idle() == ["finished"]
-    # First the worker recreates the subscription, and then the sender.
     sender.submit_task("mail", "waiting")
     client.subscriptions.delete("shop.task.mail")
     assert work_until_idle() == ["waiting"]

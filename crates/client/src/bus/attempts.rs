@@ -14,11 +14,11 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};
 
-use super::Parts;
-use super::handler::{HandlerError, StepHandler};
+use super::handler::StepHandler;
+use super::{Parts, RawAttempt};
 use crate::outage::{OutageLog, is_outage};
 use crate::wire::{duration, wire_duration};
-use crate::{ClientError, Reason};
+use crate::{ClientError, HandlerError, Reason};
 
 /// The pause before a request to take an attempt, or to report its outcome, is sent again during an outage.
 const OUTAGE_PAUSE: Duration = Duration::from_millis(200);
@@ -192,7 +192,8 @@ async fn call_handler(
     attempt: &pb::SagaAttempt,
     limit: Duration,
 ) -> Result<String, HandlerError> {
-    let mut handled = pin!(AssertUnwindSafe(async { handler((attempt.clone(), limit)).await }).catch_unwind());
+    let input = RawAttempt { attempt: attempt.clone(), limit, deadline: Instant::now() + limit };
+    let mut handled = pin!(AssertUnwindSafe(async { handler(input).await }).catch_unwind());
     let outcome = match timeout(limit + HUNG_AFTER, &mut handled).await {
         Ok(outcome) => outcome,
         Err(_) => {
@@ -201,7 +202,8 @@ async fn call_handler(
             handled.await
         }
     };
-    outcome.unwrap_or_else(|panic| Err(format!("the handler panicked: {}", text_of(&*panic)).into()))
+    let json = outcome.unwrap_or_else(|panic| Err(format!("the handler panicked: {}", text_of(&*panic)).into()))?;
+    Ok(String::from_utf8(json.into())?)
 }
 
 fn text_of(panic: &(dyn Any + Send)) -> &str {

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use quorate_proto::v1 as pb;
+use quorate_proto::v1::BusUse;
 use quorate_types::saga::{self as model, SagaStep};
 use serde::Serialize;
 use tracing::warn;
 
 use super::Bus;
 use super::definition::{Saga, millis};
-use super::resources::BusTopic;
 use super::saga::SagaState;
 use super::sagas::{Sagas, refusal};
 use super::service::{is_over, wire_step};
@@ -67,7 +67,6 @@ impl Bus {
         json: String,
         [traceparent, tracestate]: [String; 2],
     ) -> Result<bool, ClientError> {
-        self.ensure_topic(BusTopic::Sagas).await?;
         let request = &pb::StartSagaRequest {
             bus: self.0.name.clone(),
             id: id.to_owned(),
@@ -78,8 +77,16 @@ impl Bus {
             traceparent,
             tracestate,
         };
-        let started = self.0.sagas.call("StartSaga", id, |mut it| async move { it.start_saga(request.clone()).await });
-        Ok(started.await?.created)
+        let start = || async {
+            self.join_as_sender(BusUse::StartSagas, "").await?;
+            let sagas = &self.0.sagas;
+            sagas.call("StartSaga", id, |mut service| async move { service.start_saga(request.clone()).await }).await
+        };
+        match start().await {
+            Err(error) if error.is(Reason::TopicNotFound) => self.0.sender_joins.forget(),
+            started => return Ok(started?.created),
+        }
+        Ok(start().await?.created)
     }
 
     /// Starts a saga as [`start_saga`](Self::start_saga) does, and waits for its end, however long that takes.
@@ -92,7 +99,8 @@ impl Bus {
         id: &str,
         input: &(impl Serialize + ?Sized),
     ) -> Result<SagaState, ClientError> {
-        let mut ended = self.0.outcomes.expect(&self.0.client, self.0.sagas.topic().to_owned(), id).await?;
+        let topic = self.join_as_sender(BusUse::StartSagas, "").await?;
+        let mut ended = self.0.outcomes.expect(&self.0.client, topic, id).await?;
         let is_new = self.begin(saga, id, input).await?;
         // A saga that was started earlier may have ended already, so check its state at once.
         let mut timeout = if is_new { LOOK_AFTER } else { Duration::ZERO };
@@ -142,7 +150,10 @@ impl Bus {
     /// # Errors
     /// If the saga's stream can't be read.
     pub async fn saga(&self, id: &str) -> Result<Option<SagaState>, ClientError> {
-        self.0.sagas.get(id).await
+        match self.0.sagas.get(id).await {
+            Err(error) if error.is(Reason::TopicNotFound) => Ok(None),
+            found => found,
+        }
     }
 
     /// Starts a saga. Returns `false` if it was started before.

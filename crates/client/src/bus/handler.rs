@@ -1,21 +1,24 @@
 //! Handlers of a bus: their kinds, and the conversion from functions over any types to functions over bytes and JSON.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::v1 as pb;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::sleep;
+use tokio::time::sleep_until;
 
 use super::saga::SagaCall;
+use super::send::is_reserved;
 use super::service::{value, values};
-use super::{HandlerOptions, RawHandler};
-use crate::requests::{Reply, Request};
+use super::{HandlerOptions, RawAttempt, RawHandler};
+use crate::requests::Request;
 use crate::subscriber::{LeaseWatch, within};
-use crate::{Delivery, MessageId, ReceivedMessage};
+use crate::{Delivery, HandlerError, MessageId, ReceivedMessage};
 
 /// The attribute in which the broker gives a schedule's message the time of its occurrence, in RFC 3339.
 const PLANNED_TIME_ATTRIBUTE: &str = "quorate.planned_time";
@@ -23,15 +26,14 @@ const PLANNED_TIME_ATTRIBUTE: &str = "quorate.planned_time";
 /// The end of the year 9999, in seconds since 1970.
 const PLANNED_SECONDS_MAX: i64 = 253_402_300_799;
 
-/// A type-erased async handler that returns its output or an error text.
-pub(super) type Handler<I, O, E = String> = Arc<dyn Fn(I) -> BoxFuture<'static, Result<O, E>> + Send + Sync>;
+/// A type-erased async handler, which returns its output as JSON.
+pub(super) type Handler<I> = Arc<dyn Fn(I) -> BoxFuture<'static, Result<Bytes, HandlerError>> + Send + Sync>;
 
-/// The handler of an event or a task.
-pub(super) type MessageHandler =
-    Arc<dyn Fn(&ReceivedMessage, MessageCall) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
+/// The handler of an event or a task. It takes the payload as JSON.
+pub(super) type MessageHandler = Handler<(Bytes, MessageCall)>;
 
-/// The handler of a saga's step. It takes an attempt and the time that it may last, and returns JSON text.
-pub(super) type StepHandler = Handler<(pb::SagaAttempt, Duration), String, HandlerError>;
+/// The handler of a saga's step.
+pub(super) type StepHandler = Handler<RawAttempt>;
 
 /// The message of an event or a task, as its handler sees it.
 #[derive(Debug, Clone)]
@@ -42,6 +44,11 @@ pub struct MessageCall {
     pub message_id: MessageId,
     /// The number of this attempt, starting at 1.
     pub attempt: u32,
+    /// The attempts that remain if this one fails; `None` if the subscription retries forever. Comparisons of calls
+    /// ignore this field.
+    pub attempts_left: Option<u32>,
+    /// The sender's attributes, without those that the bus and the broker have added.
+    pub attributes: BTreeMap<String, String>,
     /// The ordering key; empty if there is none.
     pub key: String,
     /// The error text of the last failed attempt; empty if there is none.
@@ -50,19 +57,33 @@ pub struct MessageCall {
     /// stays the same however late the task runs. If a caller [ran](crate::Schedules::run) the schedule, it is the time
     /// of that call. Comparisons of calls ignore this field.
     pub planned_time: Option<SystemTime>,
-    lease: LeaseWatch,
+    pub(super) lease: LeaseWatch,
 }
 
 impl PartialEq for MessageCall {
     fn eq(&self, other: &Self) -> bool {
-        let Self { message_id, attempt, key, last_error, planned_time: _, lease: _ } = self;
-        (message_id, attempt, key, last_error) == (&other.message_id, &other.attempt, &other.key, &other.last_error)
+        (self.message_id, self.attempt, &self.attributes, &self.key, &self.last_error)
+            == (other.message_id, other.attempt, &other.attributes, &other.key, &other.last_error)
     }
 }
 
 impl Eq for MessageCall {}
 
 impl MessageCall {
+    pub(super) fn of(delivery: &Delivery) -> Self {
+        let message = &delivery.message;
+        Self {
+            message_id: message.message_id,
+            attempt: delivery.attempt,
+            attempts_left: delivery.attempts_left,
+            attributes: message.attributes.iter().filter(|(key, _)| !is_reserved(key)).cloned().collect(),
+            key: message.ordering_key().to_owned(),
+            last_error: delivery.last_error.clone(),
+            planned_time: planned_time(message),
+            lease: LeaseWatch::of(delivery),
+        }
+    }
+
     /// Whether this client knows that the message's lease has ended, as [`Delivery::lease_lost`]. It becomes true when
     /// the task is [cancelled](super::Bus::cancel_task_even_if_running).
     #[must_use]
@@ -71,53 +92,33 @@ impl MessageCall {
     }
 }
 
-/// The failure of a handler of events, tasks or actions. `?` converts any error into one that is retried.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HandlerError {
-    pub(super) text: String,
-    pub(super) is_permanent: bool,
-}
-
-impl HandlerError {
-    /// An error that isn't retried: the message goes to `BUS.failed` at once, or the saga compensates.
-    pub fn permanent(error: impl Display) -> Self {
-        Self { is_permanent: true, ..error.into() }
-    }
-}
-
-/// The error's text.
-impl AsRef<str> for HandlerError {
-    fn as_ref(&self) -> &str {
-        &self.text
-    }
-}
-
-impl<E: Display> From<E> for HandlerError {
-    fn from(error: E) -> Self {
-        Self { text: format!("{error:#}"), is_permanent: false }
-    }
-}
-
 /// A registered handler with its kind and name.
 #[derive(Clone)]
 pub(super) struct Registered {
-    pub(super) kind: Kind,
+    pub(super) kind: HandlerKind,
     pub(super) name: String,
     pub(super) options: HandlerOptions,
     pub(super) handler: RawHandler,
     pub(super) is_started: bool,
 }
 
+/// The kinds of a bus's handlers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+#[non_exhaustive]
+pub enum HandlerKind {
+    /// Answers a request.
     Request,
+    /// Handles an event.
     Event,
+    /// Runs a task.
     Task,
+    /// Runs a step of a saga.
     Action,
+    /// Undoes a step of a saga.
     Compensation,
 }
 
-impl Kind {
+impl HandlerKind {
     /// Whether the handler runs the attempts of a saga's step.
     pub(super) fn is_step(self) -> bool {
         matches!(self, Self::Action | Self::Compensation)
@@ -135,48 +136,26 @@ impl Kind {
 }
 
 /// Wraps a handler so that it fails after `limit`. Without a limit, returns the handler unchanged.
-pub(super) fn limited<I: 'static, O: 'static, E: From<String> + 'static>(
-    handler: Handler<I, O, E>,
-    limit: Option<Duration>,
-) -> Handler<I, O, E> {
+pub(super) fn limited<I: 'static>(handler: Handler<I>, limit: Option<Duration>) -> Handler<I> {
     let Some(limit) = limit else { return handler };
     Arc::new(move |input| Box::pin(within(limit, handler(input))))
 }
 
-pub(super) fn of_message<I, F>(handler: impl Fn(I, MessageCall) -> F + Send + Sync + 'static) -> MessageHandler
+pub(super) fn of_message<I, O, F>(handler: impl Fn(I, MessageCall) -> F + Send + Sync + 'static) -> MessageHandler
 where
     I: DeserializeOwned + Send + 'static,
-    F: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    O: Serialize + Send + 'static,
+    F: Future<Output = Result<O, HandlerError>> + Send + 'static,
 {
-    Arc::new(move |message: &ReceivedMessage, call| {
-        let handled = message.json::<I>().map(|input| handler(input, call));
-        Box::pin(async move { handled?.await })
+    Arc::new(move |(json, call): (Bytes, MessageCall)| {
+        let handled = serde_json::from_slice(&json).map(|input| handler(input, call));
+        Box::pin(async move {
+            let unreadable = |error| format!("the payload can't be read as JSON of the expected type: {error}");
+            let output = handled.map_err(unreadable)?.await?;
+            let unwritable = |error| HandlerError::permanent(format!("the result can't be written as JSON: {error}"));
+            serde_json::to_vec(&output).map(Bytes::from).map_err(unwritable)
+        })
     })
-}
-
-/// Calls the handler of an event or a task, and dead-letters the message after a permanent error.
-pub(super) fn deliver(
-    handler: &MessageHandler,
-    delivery: Delivery,
-) -> impl Future<Output = Result<(), String>> + use<> {
-    let Delivery { message, attempt, last_error, .. } = &delivery;
-    let call = MessageCall {
-        message_id: message.message_id,
-        attempt: *attempt,
-        key: message.ordering_key().to_owned(),
-        last_error: last_error.clone(),
-        planned_time: planned_time(message),
-        lease: LeaseWatch::of(&delivery),
-    };
-    let handled = handler(message, call);
-    async move {
-        let Err(error) = handled.await else { return Ok(()) };
-        if error.is_permanent {
-            // If dead-lettering fails, the message is delivered again, so that error can be ignored.
-            let _ = delivery.dead_letter(&error.text).await;
-        }
-        Err(error.text)
-    }
 }
 
 /// Reads the time for which a schedule planned the message. Any publisher can set the attribute, so a value that isn't
@@ -205,8 +184,8 @@ where
         let input = input.map_err(|error| format!("the saga's input can't be read: {error}"))?;
         Ok(handler(input, SagaCall { saga_id, key, attempt, results: values(results)? }))
     };
-    Arc::new(move |(attempt, limit): (pb::SagaAttempt, Duration)| {
-        let timer = sleep(limit);
+    Arc::new(move |RawAttempt { attempt, limit, deadline }| {
+        let timer = sleep_until(deadline);
         let handled = begin(attempt);
         Box::pin(async move {
             let handled = handled?;
@@ -215,13 +194,13 @@ where
                 // the handler.
                 biased;
                 () = timer => Err(HandlerError::from(format!("not done within {limit:?}"))),
-                output = handled => Ok(serde_json::to_string(&output.map_err(E::into)?)?),
+                output = handled => Ok(Bytes::from(serde_json::to_vec(&output.map_err(E::into)?)?)),
             }
         })
     })
 }
 
-pub(super) fn of_request<I, O, E, F>(handler: impl Fn(I) -> F + Send + Sync + 'static) -> Handler<Request, Reply>
+pub(super) fn of_request<I, O, E, F>(handler: impl Fn(I) -> F + Send + Sync + 'static) -> Handler<Request>
 where
     I: DeserializeOwned + Send + 'static,
     O: Serialize + Send + 'static,
@@ -232,8 +211,7 @@ where
         let handled = serde_json::from_slice(&request.data).map(&handler);
         Box::pin(async move {
             let output = handled.map_err(|error| format!("the request can't be read: {error}"))?.await;
-            let output = output.map_err(|error| format!("{error:#}"))?;
-            serde_json::to_vec(&output).map(Reply::from).map_err(|error| error.to_string())
+            Ok(Bytes::from(serde_json::to_vec(&output?)?))
         })
     })
 }

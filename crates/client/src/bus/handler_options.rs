@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::handler::Kind;
+use super::handler::HandlerKind;
 use super::settings::{CONCURRENCY_MAX, check_count, check_timeout};
-use crate::{ClientError, DeadLetterPolicy, RetryPolicy, Subscription, SubscriptionUpdate};
+use crate::{ClientError, RetryPolicy};
 
 /// The most attempts that the broker accepts in a dead-letter policy.
 const ATTEMPTS_MAX: u32 = 1_000;
@@ -20,6 +20,7 @@ pub struct HandlerOptions {
     pub(super) retry_policy: Option<RetryPolicy>,
     pub(super) isolation_timeout: Option<Duration>,
     pub(super) spare_slots: u32,
+    pub(super) has_result: bool,
 }
 
 impl HandlerOptions {
@@ -33,15 +34,14 @@ impl HandlerOptions {
         Self { timeout: Some(timeout), ..self }
     }
 
-    /// Sets the attempts after which an event or a task goes to `BUS.failed`: 1 to 1,000. Changing them in an existing
-    /// subscription needs the permission `subscriptions.update`.
+    /// Sets the attempts after which an event or a task becomes a dead letter: 1 to 1,000. Starting the handler stores
+    /// them in its subscription, or logs a warning if the caller may not change that.
     pub fn attempts(self, attempts: u32) -> Self {
         Self { attempts: Some(attempts), ..self }
     }
 
-    /// Sets the pauses between the [`attempts`](Self::attempts). Changing them in an existing subscription also needs
-    /// the permission `subscriptions.update`. For an action or a compensation, the policy applies to the attempts of
-    /// its step.
+    /// Sets the backoff between the [`attempts`](Self::attempts), which is stored in the same way. For an action or a
+    /// compensation, it applies to the attempts of its step.
     pub fn retry_policy(self, policy: RetryPolicy) -> Self {
         Self { retry_policy: Some(policy), ..self }
     }
@@ -56,48 +56,33 @@ impl HandlerOptions {
         Self { spare_slots, ..self }
     }
 
-    pub(super) fn check(&self, kind: Kind) -> Result<(), ClientError> {
+    /// Stores the output of a [`RawHandler::Task`](super::RawHandler::Task) as the task's result. A typed
+    /// [`Task`](super::Task) sets this itself.
+    pub fn has_result(self, has_result: bool) -> Self {
+        Self { has_result, ..self }
+    }
+
+    pub(super) fn check(&self, kind: HandlerKind) -> Result<(), ClientError> {
         self.concurrency.map_or(Ok(()), |calls| check_count("concurrency", calls, CONCURRENCY_MAX))?;
         self.attempts.map_or(Ok(()), |attempts| check_count("attempts", attempts, ATTEMPTS_MAX))?;
         self.timeout.map_or(Ok(()), |timeout| check_timeout("timeout", timeout))?;
+        if self.has_result && kind != HandlerKind::Task {
+            return Err(ClientError::invalid_setting(format!("only tasks have a stored result, not {}s", kind.word())));
+        }
         let of_messages = [
             ("attempts", self.attempts.is_some()),
             ("retry_policy", self.retry_policy.is_some() && !kind.is_step()),
             ("isolation_timeout", self.isolation_timeout.is_some()),
             ("spare_slots", self.spare_slots > 0),
         ];
-        match of_messages.iter().find(|(_, is_set)| *is_set && !matches!(kind, Kind::Event | Kind::Task)) {
+        match of_messages.iter().find(|(_, is_set)| *is_set && !matches!(kind, HandlerKind::Event | HandlerKind::Task))
+        {
             Some((field, _)) => Err(ClientError::invalid_setting(format!(
                 "{field} applies only to events and tasks, not to {}s",
                 kind.word()
             ))),
             None => Ok(()),
         }
-    }
-
-    /// Returns an update that names only the retry policy; `None` if these options have no policy. Such an update makes
-    /// the broker apply the policy to the attempts of a saga's step, even if the policy itself doesn't change.
-    pub(super) fn update_of_step(&self) -> Option<SubscriptionUpdate> {
-        Some(SubscriptionUpdate { retry_policy: Some(self.retry_policy.clone()?), ..SubscriptionUpdate::default() })
-    }
-
-    /// Returns the update that gives the subscription `found` the attempts and the retry policy of these options;
-    /// `None` if it already has them.
-    pub(super) fn update_of(&self, found: &Subscription, failed_topic: &str) -> Option<SubscriptionUpdate> {
-        let current = found.dead_letter_policy.as_ref();
-        let topic = current.map_or(failed_topic, |policy| &policy.topic).to_owned();
-        let wanted = DeadLetterPolicy { topic, max_delivery_attempts: self.attempts };
-        let dead_letter_policy = (self.attempts.is_some() && current != Some(&wanted)).then_some(Some(wanted));
-        let mut retry_policy = self.retry_policy.clone();
-        // The broker replaces an unset jitter by its default, so an unset jitter must not count as a difference.
-        if let Some(RetryPolicy::Exponential { jitter_percent: wanted @ None, .. }) = &mut retry_policy
-            && let Some(RetryPolicy::Exponential { jitter_percent, .. }) = found.retry_policy
-        {
-            *wanted = jitter_percent;
-        }
-        let retry_policy = retry_policy.filter(|wanted| found.retry_policy.as_ref() != Some(wanted));
-        let update = SubscriptionUpdate { dead_letter_policy, retry_policy, ..SubscriptionUpdate::default() };
-        (update != SubscriptionUpdate::default()).then_some(update)
     }
 }
 
@@ -106,27 +91,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subscription_is_updated_only_where_an_option_differs() {
-        let minimum = Duration::from_secs(1);
-        let maximum = Duration::from_secs(2);
-        let pauses = |jitter_percent| RetryPolicy::Exponential { minimum, maximum, jitter_percent };
-        let limit = |attempts| Some(DeadLetterPolicy { topic: "own".into(), max_delivery_attempts: Some(attempts) });
-        let found =
-            Subscription { retry_policy: Some(pauses(Some(20))), dead_letter_policy: limit(5), ..Default::default() };
-        let same = HandlerOptions::default().attempts(5).retry_policy(pauses(None));
-        assert_eq!(HandlerOptions::default().update_of(&found, "failed"), None);
-        assert_eq!(same.update_of(&found, "failed"), None);
-        let expected = SubscriptionUpdate { dead_letter_policy: Some(limit(2)), ..Default::default() };
-        assert_eq!(same.attempts(2).update_of(&found, "failed"), Some(expected));
-    }
-
-    #[test]
     fn handler_options_beyond_their_limits_or_for_the_wrong_kind_of_handler_are_refused() {
         let options = HandlerOptions::default;
-        assert_eq!(options().attempts(1_000).concurrency(10_000).check(Kind::Task), Ok(()));
+        assert_eq!(options().attempts(1_000).concurrency(10_000).check(HandlerKind::Task), Ok(()));
         for wrong in [options().attempts(1_001), options().concurrency(0), options().timeout(Duration::ZERO)] {
-            assert!(wrong.check(Kind::Task).is_err(), "{wrong:?}");
+            assert!(wrong.check(HandlerKind::Task).is_err(), "{wrong:?}");
         }
-        assert!(options().attempts(2).check(Kind::Request).is_err());
+        assert!(options().attempts(2).check(HandlerKind::Request).is_err());
     }
 }

@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::handler::{Registered, of_message, of_request, of_step};
-use super::{Bus, HandlerError, HandlerOptions, MessageCall, RawHandler, SagaCall, check_name, lock};
-use crate::error::ClientError;
+use super::{Bus, HandlerOptions, MessageCall, RawHandler, SagaCall, check_name, lock};
+use crate::{ClientError, HandlerError};
 
 impl Bus {
     /// Answers requests of this name; see [`send_request`](Self::send_request).

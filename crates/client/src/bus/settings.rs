@@ -1,6 +1,5 @@
 //! [`BusSettings`]: the limits of a bus's handlers, and the settings of the topics and subscriptions that it creates.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::outage::FOREVER;
@@ -15,7 +14,7 @@ pub struct BusSettings {
     pub concurrency: u32,
     /// Attempts after which an event or a task goes to `BUS.failed`. Default 5.
     pub attempts: u32,
-    /// Pauses between these attempts. Default: from 0.1 s, doubling up to a minute.
+    /// Backoff between these attempts. Default: from a second, doubling up to ten minutes.
     pub retry_policy: RetryPolicy,
     /// Partitions of each topic. Default 1.
     pub partitions: u32,
@@ -25,8 +24,8 @@ pub struct BusSettings {
 
 impl Default for BusSettings {
     fn default() -> Self {
-        let minimum = Duration::from_millis(100);
-        let maximum = Duration::from_secs(60);
+        let minimum = Duration::from_secs(1);
+        let maximum = Duration::from_secs(600);
         let retry_policy = RetryPolicy::Exponential { minimum, maximum, jitter_percent: None };
         Self { concurrency: 8, attempts: 5, retry_policy, partitions: 1, stop_patience: Duration::from_secs(30) }
     }
@@ -44,17 +43,13 @@ impl BusSettings {
 #[must_use]
 pub struct BusOptions {
     pub(super) delivery_timeout: Duration,
-    pub(super) ordered_tasks: BTreeSet<String>,
+    pub(super) result_retention: Option<Duration>,
     pub(super) start_patience: Duration,
 }
 
 impl Default for BusOptions {
     fn default() -> Self {
-        Self {
-            delivery_timeout: Duration::from_secs(60),
-            ordered_tasks: BTreeSet::new(),
-            start_patience: Duration::ZERO,
-        }
+        Self { delivery_timeout: Duration::from_secs(60), result_retention: None, start_patience: FOREVER }
     }
 }
 
@@ -64,20 +59,18 @@ impl BusOptions {
         Self { delivery_timeout: timeout.min(FOREVER), ..self }
     }
 
-    /// Runs the tasks of these names in order for each [key](super::SubmitOptions::key). Senders and workers both need
-    /// it. They fail with `SUBSCRIPTION_EXISTS` if a task's subscription exists without order.
-    pub fn ordered_tasks(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        self.ordered_tasks.extend(names.into_iter().map(Into::into));
-        self
+    /// Sets how long the results of tasks are kept, if this bus creates their store. Default: a day.
+    pub fn result_retention(self, time: Duration) -> Self {
+        Self { result_retention: Some(time), ..self }
     }
 
-    /// Makes opening and starting the bus wait however long the cluster is unavailable. Once started, handlers wait out
-    /// outages even without this option.
+    /// Makes [`Bus::start`](super::Bus::start) wait however long the cluster is unavailable, which is the default.
     pub fn wait_out_outages(self) -> Self {
         self.start_patience(FOREVER)
     }
 
-    /// Like [`wait_out_outages`](Self::wait_out_outages), but a call that has failed is repeated only for this time.
+    /// Limits how long [`Bus::start`](super::Bus::start) tries again during an outage. Handlers that have started wait
+    /// out any outage.
     pub fn start_patience(self, time: Duration) -> Self {
         Self { start_patience: time, ..self }
     }

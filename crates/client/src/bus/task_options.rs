@@ -12,6 +12,7 @@ pub struct SubmitOptions {
     delay: Duration,
     deduplication_id: Option<String>,
     key: String,
+    attributes: Vec<(String, String)>,
     expiry: Option<Duration>,
 }
 
@@ -26,8 +27,8 @@ impl SubmitOptions {
         Self { delay, ..self }
     }
 
-    /// Sets an id of 1 to 128 bytes. The bus stores one task with this id and key within ten minutes, whatever its
-    /// name. A repeated submission returns the message id of the first.
+    /// Sets an id of 1 to 128 bytes. The bus stores one task with this name, id and key within ten minutes. A
+    /// repeated submission returns the message id of the first.
     ///
     /// A repeated submission is also dropped if the first task was [cancelled](super::Bus::cancel_task), and then
     /// nothing runs. To replace a cancelled task, use a new id.
@@ -35,7 +36,7 @@ impl SubmitOptions {
         Self { deduplication_id: Some(id.into()), ..self }
     }
 
-    /// Sets the ordering key, which chooses the partition. See also [`super::BusOptions::ordered_tasks`].
+    /// Sets the ordering key. The tasks of one name and key run one at a time, in order.
     pub fn key(self, key: impl Into<String>) -> Self {
         Self { key: key.into(), ..self }
     }
@@ -45,11 +46,19 @@ impl SubmitOptions {
         Self { expiry: Some(time), ..self }
     }
 
+    /// Adds an attribute, which the handler finds in [`MessageCall::attributes`](super::MessageCall::attributes). The
+    /// keys `task`, `event` and `quorate.*` are reserved.
+    pub fn attribute(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.attributes.push((key.into(), value.into()));
+        self
+    }
+
     pub(super) fn apply(self, message: Message) -> Message {
-        let Self { priority, delay, deduplication_id, key, expiry } = self;
+        let Self { priority, delay, deduplication_id, key, attributes, expiry } = self;
         let deliver_after = (!delay.is_zero()).then_some(delay);
         Message {
             deduplication_id,
+            attributes,
             deliver_after,
             expire_after: expiry,
             ..message.priority(priority).ordering_key(key)

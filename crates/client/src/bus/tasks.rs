@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_proto::v1::BusUse;
 use quorate_types::MessageId;
 use serde::Serialize;
 
-use super::handler::Kind;
-use super::resources::BusTopic;
 use super::{Bus, check_name};
 use crate::{Cancellation, ClientError, Message, MessageStatus, Missed, Schedule, ScheduleSpec, Timing};
 
@@ -80,10 +79,11 @@ impl Bus {
     pub async fn prepare_schedule(&self, schedule: &str, name: &str) -> Result<ScheduleTarget, ClientError> {
         check_name(schedule)?;
         check_name(name)?;
-        self.create_subscription(Kind::Task, name).await?;
+        // A cached answer would hide that the topic was deleted.
+        let topic = self.join(self.join_request(BusUse::SubmitTask, name)).await?.topic;
         Ok(ScheduleTarget {
             name: format!("{}.schedule.{schedule}", self.0.name),
-            topic: BusTopic::Tasks.name_in(&self.0.name),
+            topic,
             attributes: BTreeMap::from([("task".to_owned(), name.to_owned())]),
         })
     }

@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
+mod bus;
 mod deliveries;
 mod identity;
 mod nodes;
@@ -69,6 +70,7 @@ struct State {
     /// The node that served each follower read, in order.
     local_reads: Vec<u64>,
     /// All `CreateSubscription` requests in order, answered or not.
+    joins: Vec<pb::JoinBusRequest>,
     subscribed: Vec<pb::CreateSubscriptionRequest>,
     seeks: Vec<pb::SeekSubscriptionRequest>,
     /// All `Read` requests, in order.
@@ -129,6 +131,7 @@ impl FakeCluster {
             faults: VecDeque::new(),
             served: Served::default(),
             local_reads: Vec::new(),
+            joins: Vec::new(),
             subscribed: Vec::new(),
             seeks: Vec::new(),
             reads: Vec::new(),

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use prost::Message as _;
 use pyo3::prelude::*;
-use quorate_client::{BusOptions, BusSettings, ClientError, HandlerOptions, Saga, SagaQuery, SagaStep};
+use quorate_client::{BusOptions, BusSettings, ClientError, HandlerOptions, Published, Saga, SagaQuery, SagaStep};
 use quorate_proto::v1 as pb;
 use quorate_types::TopicName;
 
@@ -45,7 +45,7 @@ struct Settings {
     shutdown_timeout: f64,
     start_timeout: f64,
     publish_timeout: f64,
-    ordered_tasks: Vec<String>,
+    result_retention: Option<f64>,
 }
 
 /// A saga's name, steps and deadline. A step has an action, a compensation, attempts and a timeout.
@@ -79,14 +79,17 @@ impl Bus {
             partitions: given.partitions,
             stop_patience: duration("shutdown_timeout", given.shutdown_timeout)?,
         };
-        let options = BusOptions::default()
+        let mut options = BusOptions::default()
             .delivery_timeout(duration("timeout", given.publish_timeout)?)
-            .start_patience(duration("start_timeout", given.start_timeout)?)
-            .ordered_tasks(given.ordered_tasks);
+            .start_patience(duration("start_timeout", given.start_timeout)?);
+        if let Some(seconds) = given.result_retention {
+            options = options.result_retention(duration("result_retention", seconds)?);
+        }
+        // The Rust bus is made on first use, so that importing a module of tasks starts no thread before a fork.
+        Self::check_name(&name)?;
+        Self::check_name(&service)?;
         let link = client.link.clone();
-        let bus = Self { link, name, service, settings, options, bus: PerProcess::new(), is_stopped: false.into() };
-        bus.bus()?;
-        Ok(bus)
+        Ok(Self { link, name, service, settings, options, bus: PerProcess::new(), is_stopped: false.into() })
     }
 
     #[staticmethod]
@@ -140,12 +143,16 @@ impl Bus {
 
     fn publish_event(&self, name: String, event: Outgoing, timeout: Option<f64>) -> PyResult<Call> {
         let timeout = timeout.map(|seconds| duration("timeout", seconds)).transpose()?;
-        self.call(|bus| async move { Ok(bus.publish_raw_event(&name, event.0, timeout).await?) })
+        self.call(|bus| async move { Ok(sent(&bus.publish_raw_event(&name, event.0, timeout).await?)) })
     }
 
     fn submit_task(&self, name: String, task: Outgoing, timeout: Option<f64>) -> PyResult<Call> {
         let timeout = timeout.map(|seconds| duration("timeout", seconds)).transpose()?;
-        self.call(|bus| async move { Ok(bus.submit_raw(&name, task.0, timeout).await?.to_string()) })
+        self.call(|bus| async move { Ok(sent(&bus.submit_raw(&name, task.0, timeout).await?)) })
+    }
+
+    fn task_result(&self, id: String, has_result: bool, timeout: Option<f64>) -> PyResult<Call> {
+        self.call(|bus| async move { within(timeout, bus.raw_task_result(&id, has_result)).await.map(Vec::from) })
     }
 
     fn prepare_schedule(&self, schedule: String, name: String) -> PyResult<Call> {
@@ -206,17 +213,15 @@ impl Bus {
     }
 }
 
+fn sent(published: &Published) -> (String, bool) {
+    (published.message_id.to_string(), published.duplicate)
+}
+
 impl Bus {
     fn bus(&self) -> Result<Arc<quorate_client::Bus>, Failure> {
         let client = self.link.client()?;
         let bus = self.bus.get_or_try_init(|| {
-            quorate_client::Bus::on_demand(
-                client,
-                &self.name,
-                &self.service,
-                self.settings.clone(),
-                self.options.clone(),
-            )
+            quorate_client::Bus::new(client, &self.name, &self.service, self.settings.clone(), self.options.clone())
         })?;
         if self.is_stopped.load(Ordering::SeqCst) {
             bus.begin_stop();

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bytes::Bytes;
 use futures::{FutureExt as _, TryFutureExt as _};
 use pyo3::prelude::*;
-use quorate_client::{HandlerError, HandlerOptions, RawHandler, ReceivedMessage, RetryPolicy};
-use quorate_proto::v1 as pb;
+use pyo3::types::PyBytes;
+use quorate_client::{HandlerError, HandlerOptions, RawAttempt, RawHandler, Request, RetryPolicy};
 
 use crate::duration;
 use crate::error::Failure;
 use crate::handlers::{Handler, Raised};
-use crate::requests::{self, Attributes};
+use crate::requests::Attributes;
 
 /// A retry policy, in seconds.
 #[derive(FromPyObject)]
@@ -49,6 +50,7 @@ impl Backoff {
 #[pyo3(from_item_all)]
 pub(crate) struct Options {
     concurrency: u32,
+    has_result: bool,
     #[pyo3(default)]
     timeout: Option<f64>,
     #[pyo3(default)]
@@ -65,7 +67,7 @@ impl TryFrom<Options> for HandlerOptions {
     type Error = Failure;
 
     fn try_from(given: Options) -> Result<Self, Failure> {
-        let mut options = Self::default().concurrency(given.concurrency);
+        let mut options = Self::default().concurrency(given.concurrency).has_result(given.has_result);
         if let Some(seconds) = given.timeout {
             options = options.timeout(duration("timeout", seconds)?);
         }
@@ -85,15 +87,17 @@ impl TryFrom<Options> for HandlerOptions {
     }
 }
 
+type CallFields<'a> = (String, u32, &'a str, &'a str, Option<SystemTime>, &'a Attributes, Option<u32>);
+
 /// The source of a `BusCall`.
 #[pyclass(frozen, module = "quorate._core")]
 pub(crate) struct MessageCall(quorate_client::MessageCall);
 
 #[pymethods]
 impl MessageCall {
-    fn fields(&self) -> (String, u32, &str, &str, Option<SystemTime>) {
-        let call = &self.0;
-        (call.message_id.to_string(), call.attempt, &call.key, &call.last_error, call.planned_time)
+    fn fields(&self) -> CallFields<'_> {
+        let quorate_client::MessageCall { message_id, attempt, key, last_error, attributes, .. } = &self.0;
+        (message_id.to_string(), *attempt, key, last_error, self.0.planned_time, attributes, self.0.attempts_left)
     }
 
     #[getter]
@@ -104,48 +108,44 @@ impl MessageCall {
 
 pub(crate) fn raw_handler(kind: &str, handler: Handler) -> Result<RawHandler, Failure> {
     Ok(match kind {
-        "request" => RawHandler::Request(Arc::new(move |request| requests::answer(&handler, request).boxed())),
-        "event" => RawHandler::Event(Arc::new(move |message, call| handle(&handler, message, call).boxed())),
-        "task" => RawHandler::Task(Arc::new(move |message, call| handle(&handler, message, call).boxed())),
-        "action" => RawHandler::Action(Arc::new(move |(attempt, limit)| run_step(&handler, attempt, limit).boxed())),
-        "compensation" => {
-            RawHandler::Compensation(Arc::new(move |(attempt, limit)| run_step(&handler, attempt, limit).boxed()))
-        }
+        "request" => RawHandler::Request(Arc::new(move |request| answer(&handler, request).boxed())),
+        "event" => RawHandler::Event(Arc::new(move |(json, call)| handle(&handler, &json, call).boxed())),
+        "task" => RawHandler::Task(Arc::new(move |(json, call)| handle(&handler, &json, call).boxed())),
+        "action" => RawHandler::Action(Arc::new(move |attempt| run_step(&handler, attempt).boxed())),
+        "compensation" => RawHandler::Compensation(Arc::new(move |attempt| run_step(&handler, attempt).boxed())),
         _ => return Err(Failure::value(format!("{kind:?} is no kind of handler"))),
     })
 }
 
-fn handle(
-    handler: &Handler,
-    message: &ReceivedMessage,
-    call: quorate_client::MessageCall,
-) -> impl Future<Output = Result<(), HandlerError>> + Send + use<> {
-    let attributes: Attributes = message.attributes.iter().cloned().collect();
-    handler.call((message.data.to_vec(), attributes, MessageCall(call)), |_| Ok(())).map_err(handler_error)
+fn output(json: &Bound<'_, PyAny>) -> PyResult<Bytes> {
+    Ok(Bytes::copy_from_slice(json.cast::<PyBytes>()?.as_bytes()))
 }
 
-fn run_step(
+fn answer(handler: &Handler, request: Request) -> impl Future<Output = Result<Bytes, HandlerError>> + Send + use<> {
+    handler.call((Vec::from(request.data), request.attributes, None::<bool>), output).map_err(Raised::into_error)
+}
+
+fn handle(
     handler: &Handler,
-    attempt: pb::SagaAttempt,
-    limit: Duration,
-) -> impl Future<Output = Result<String, HandlerError>> + Send + use<> {
+    json: &[u8],
+    call: quorate_client::MessageCall,
+) -> impl Future<Output = Result<Bytes, HandlerError>> + Send + use<> {
+    handler.call((json.to_vec(), call.attributes.clone(), MessageCall(call)), output).map_err(Raised::into_error)
+}
+
+fn run_step(handler: &Handler, raw: RawAttempt) -> impl Future<Output = Result<Bytes, HandlerError>> + Send + use<> {
+    let RawAttempt { attempt, limit, .. } = raw;
     let trace = [("traceparent", attempt.traceparent), ("tracestate", attempt.tracestate)];
     let trace: Attributes =
         trace.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name.into(), value)).collect();
     let deadline = SystemTime::now() + limit;
     let until = deadline.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
     let call = (attempt.saga_id, attempt.key.clone(), attempt.attempt, attempt.results, until);
-    handler.call_within(limit, (attempt.input.into_bytes(), trace, call), |result| result.extract()).map_err(
-        move |raised| {
-            // Python logs no exception for a call that is cancelled.
-            if SystemTime::now() >= deadline {
-                tracing::warn!(key = attempt.key, attempt = attempt.attempt, "an attempt has outlasted its timeout");
-            }
-            handler_error(raised)
-        },
-    )
-}
-
-fn handler_error(raised: Raised) -> HandlerError {
-    if raised.is_permanent { HandlerError::permanent(raised.text) } else { raised.text.into() }
+    handler.call_within(limit, (attempt.input.into_bytes(), trace, call), output).map_err(move |raised| {
+        // Python logs no exception for a call that is cancelled.
+        if SystemTime::now() >= deadline {
+            tracing::warn!(key = attempt.key, attempt = attempt.attempt, "an attempt has outlasted its timeout");
+        }
+        raised.into_error()
+    })
 }

@@ -1,25 +1,28 @@
 """The bus: requests, events, tasks and sagas by name, in JSON."""
 
+import functools
 import math
 import os
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Any, Self, Unpack, cast
+from typing import Any, Literal, Self, Unpack, cast, overload
 
 from . import _core
 from ._bus_handler import BusHandler, HandlerOptions, Kind
-from ._errors import check_keys, check_range
+from ._errors import QuorateError, check_keys, check_range
 from ._handler import Handler
 from ._message import Message, Seconds, seconds
 from ._message_status import Cancellation, MessageStatus
+from ._middleware import Middleware
 from ._payload import from_json, to_json
 from ._retry import Retry, in_seconds
 from ._saga import Saga, SagaState, Step, definition_of, state_of
 from ._schedules import ScheduleSettings, ScheduleTiming, definition
 from ._signals import stop_on_signal
 from ._sync import _blocking, _Context, _forward, wait
-from ._tracing import call_span, with_trace
+from ._task import AsyncTask, AsyncTaskDecorator, Awaited, SentId, Task, TaskDecorator, TaskError
+from ._tracing import call_span, note_message_id, with_trace
 lazy from . import v1
 lazy from ._client import AsyncClient
 
@@ -43,12 +46,10 @@ class AsyncBus:
         partitions: int,
         shutdown_timeout: float,
         start_timeout: float,
-        ordered_tasks: Iterable[str],
+        result_retention: Seconds | None,
     ) -> None:
         check_range("concurrency", concurrency, 1, 10_000)
         check_range("start_timeout", start_timeout, 0, math.inf)
-        if isinstance(ordered_tasks, str):
-            raise TypeError(f"ordered_tasks is {ordered_tasks!r}; it must be a list of names")
         settings = {
             "concurrency": concurrency,
             "attempts": attempts,
@@ -57,13 +58,42 @@ class AsyncBus:
             "shutdown_timeout": shutdown_timeout,
             "start_timeout": start_timeout,
             "publish_timeout": client._publish_timeout,
-            "ordered_tasks": list(ordered_tasks),
+            "result_retention": None if result_retention is None else seconds(result_retention, "result_retention"),
         }
         self._bus = _core.Bus(client._core, name, service, settings)
         self._client, self._name, self._concurrency = client, name, concurrency
         self._handlers: dict[tuple[Kind, str], BusHandler] = {}
+        self._middleware: list[Middleware] = []
         # By process id, because a forked child has none of its parent's threads.
         self._started: dict[int, dict[tuple[Kind, str], Handler]] = {}
+
+    @overload
+    def task[**P, R](self, function: Callable[P, Awaited[R]], /) -> AsyncTask[P, R, Awaited[R]]: ...
+    @overload
+    def task[**P, R](self, function: Callable[P, R], /) -> AsyncTask[P, R]: ...
+    @overload
+    def task(self, /, *, name: str | None = None, **options: Unpack[HandlerOptions]) -> AsyncTaskDecorator: ...
+    def task(self, function: Any = None, /, *, name: str | None = None, **options: Unpack[HandlerOptions]) -> Any:
+        """Makes a function a task, as `@bus.task` or `@bus.task(attempts=8)`. `name` defaults to the function's.
+
+        The function takes no argument, one argument, or that and a `BusCall`. Its return annotation declares its
+        result, which is stored for the bus's `result_retention`. Without one, or with `None`, nothing is stored.
+
+        This only registers the function. A process runs tasks once it calls `start` or `run`.
+        """
+        decorate = functools.partial(AsyncTask, self, name=name, options=options)
+        return decorate if function is None else decorate(function)
+
+    def use[M: Middleware](self, middleware: M) -> M:
+        """Runs `middleware(call, proceed)` around every handler. The one that is added first is the outermost.
+
+        It gets a `BusCall`, and returns `proceed()`, which runs the handler. A coroutine function awaits `proceed()`.
+        Either kind can wrap either kind of handler. This method also works as a decorator.
+        """
+        if not callable(middleware):
+            raise TypeError(f"middleware is {middleware!r:.80}; it must be a function")
+        self._middleware.append(middleware)
+        return middleware
 
     def register_request_handler(
         self,
@@ -83,10 +113,10 @@ class AsyncBus:
         self._register("event", name, handler, options)
 
     def register_task_handler(
-        self, name: str, handler: Callable[..., object], **options: Unpack[HandlerOptions]
+        self, name: str, handler: Callable[..., object], *, result: bool = False, **options: Unpack[HandlerOptions]
     ) -> None:
-        """Handles tasks of this name. Each goes to one of the programs that have a handler."""
-        self._register("task", name, handler, options)
+        """Handles tasks of this name. Each goes to one worker. With `result`, the return value is stored."""
+        self._register("task", name, handler, options, result=bool(result))
 
     def register_action_handler(
         self, name: str, handler: Callable[..., object], *, concurrency: int | None = None, retry: Retry | None = None
@@ -97,8 +127,8 @@ class AsyncBus:
         timeout, a coroutine is cancelled. A thread can't be: it must keep to `call.remaining()` itself. After a
         `PermanentError`, the saga compensates without further attempts.
 
-        `retry` sets the pauses between the step's attempts, for all its workers. The handler's start stores it in the
-        step's subscription, where a change needs `subscriptions.update`. Without it, the subscription stays as it is.
+        `retry` sets the backoff between the step's attempts, for all its workers. The handler's start stores it in the
+        step's subscription. Without it, the subscription stays as it is.
         """
         self._register_step("action", name, handler, concurrency, retry)
 
@@ -132,20 +162,23 @@ class AsyncBus:
         *,
         key: str = "",
         deduplication_id: str | None = None,
+        attributes: Mapping[str, str] | None = None,
         timeout: float | None = None,
-    ) -> None:
-        """Publishes an event to every service that has a handler for it.
+    ) -> SentId:
+        """Publishes an event to every service that has a handler for it. Returns its message id.
 
         Args:
-            key: The ordering key. The events of a key are stored in one partition, in order. A service handles them
-                in that order only if its subscription was created as an ordered one.
+            key: The ordering key. Each service handles the events of one name and key one at a time, in order.
             deduplication_id: Makes it safe to publish the event again. Within the topic's window, ten minutes by
-                default, the bus stores one event with this id and key, whatever its name.
+                default, the bus stores one event with this name, id and key.
+            attributes: As in `submit_task`.
             timeout: Replaces the client's.
         """
-        with call_span("send", f"{self._name}.events"):
-            message = Message(to_json(data), ordering_key=key, deduplication_id=deduplication_id)
-            await self._bus.publish_event(name, message, _checked(timeout))
+        with call_span("send", f"{self._name}.events", name=name) as span:
+            message = Message(
+                to_json(data), attributes=attributes or {}, ordering_key=key, deduplication_id=deduplication_id
+            )
+            return _sent(span, *await self._bus.publish_event(name, message, _checked(timeout)))
 
     async def submit_task(
         self,
@@ -157,30 +190,33 @@ class AsyncBus:
         expire: Seconds | datetime | None = None,
         key: str = "",
         deduplication_id: str | None = None,
+        attributes: Mapping[str, str] | None = None,
         timeout: float | None = None,
-    ) -> str:
+    ) -> SentId:
         """Submits a task, which waits until a handler runs. Returns its message id.
 
         Args:
             priority: Tasks with a higher one, up to 9, come first.
             delay: The task runs after this time from now, or at this `datetime`.
             expire: The task is dropped if it still waits then.
-            key: The ordering key, which chooses the partition. For order, see `ordered_tasks` of `client.bus`.
-            deduplication_id: Within ten minutes, the bus stores one task with this id and key, whatever its name.
-                A repeat returns the first task's message id. That also holds if the first task was cancelled, and
+            key: The ordering key. The tasks of one name and key run one at a time, in order.
+            deduplication_id: Within ten minutes, the bus stores one task with this name, id and key. A repeat returns
+                the first task's message id, with `duplicate`. That also holds if the first task was cancelled, and
                 then nothing runs. To replace a cancelled task, use a new id.
+            attributes: For `BusCall.attributes`. The keys `task`, `event` and `quorate.*` are reserved.
             timeout: Replaces the client's.
         """
-        with call_span("send", f"{self._name}.tasks"):
+        with call_span("send", f"{self._name}.tasks", name=name) as span:
             message = Message(
                 to_json(data),
+                attributes=attributes or {},
                 priority=priority,
                 delay=delay,
                 expire=expire,
                 ordering_key=key,
                 deduplication_id=deduplication_id,
             )
-            return await self._bus.submit_task(name, message, _checked(timeout))
+            return _sent(span, *await self._bus.submit_task(name, message, _checked(timeout)))
 
     async def schedule_task(
         self,
@@ -213,6 +249,14 @@ class AsyncBus:
     async def wait_for_task(self, id: str, *, timeout: float | None = None) -> MessageStatus:
         """Returns the state of a task once it has ended. After `TimeoutError`, the task continues."""
         return await self._client.messages.wait("", id, timeout=timeout)
+
+    async def task_result(self, id: str, *, returns: Any = None, timeout: float | None = None) -> Any:
+        """Waits until a task is done, and returns its result, converted to the type `returns`.
+
+        Raises `TaskError` if the task is dead, cancelled, expired or unknown, and `RESULT_NOT_FOUND` if its result has
+        expired or it has none. After `TimeoutError`, the task continues.
+        """
+        return await self._result(id, returns, True, timeout)
 
     async def cancel_task(self, id: str, *, even_if_running: bool = False) -> Cancellation:
         """Cancels a task, unless its handler has started or it has ended. The result is true if that was in time.
@@ -269,7 +313,10 @@ class AsyncBus:
         return state_of(await self._bus.intervene(seen.id, seen.next, seen.details.position, reason, skips=True))
 
     async def start(self) -> None:
-        """Starts the handlers registered since the last call. When it returns, requests and messages reach them."""
+        """Starts the handlers registered since the last call. When it returns, requests and messages reach them.
+
+        It waits out an outage of the cluster, unless the bus has a `start_timeout`.
+        """
         started = self._started.setdefault(os.getpid(), {})
         for key, handler in list(self._handlers.items()):
             if key not in started:
@@ -304,11 +351,28 @@ class AsyncBus:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def _register(self, kind: Kind, name: str, handler: Callable[..., object], options: HandlerOptions) -> None:
+    async def _result(self, id: str, returns: Any, has_result: bool, timeout: float | None) -> Any:
+        try:
+            data = await self._bus.task_result(id, has_result, timeout)
+        except QuorateError as error:
+            if error.reason != "TASK_FAILED":
+                raise
+            raise TaskError(error.reason, error.message, metadata=error.metadata) from None
+        return from_json(data, returns)
+
+    def _register(
+        self,
+        kind: Kind,
+        name: str,
+        handler: Callable[..., object],
+        options: HandlerOptions,
+        result: bool | Literal["annotated"] = False,
+    ) -> BusHandler:
         self._bus.check_name(name)
         if (kind, name) in self._handlers:
             raise ValueError(f"there is a handler for the {kind} {name!r} already")
-        self._handlers[kind, name] = BusHandler(self, kind, name, handler, options)
+        self._handlers[kind, name] = BusHandler(self, kind, name, handler, options, result)
+        return self._handlers[kind, name]
 
     def _register_step(
         self, kind: Kind, name: str, handler: Callable[..., object], concurrency: int | None, retry: Retry | None
@@ -343,15 +407,38 @@ class Bus(_Context[AsyncBus]):
     schedule_task = _blocking(AsyncBus.schedule_task)
     task_status = _blocking(AsyncBus.task_status)
     wait_for_task = _blocking(AsyncBus.wait_for_task)
+    task_result = _blocking(AsyncBus.task_result)
     cancel_task = _blocking(AsyncBus.cancel_task)
     start = _blocking(AsyncBus.start)
     stop = _forward(AsyncBus.stop)
     close = _blocking(AsyncBus.close)
 
+    @overload
+    def task[**P, R](self, function: Callable[P, Awaited[R]], /) -> Task[P, R, Awaited[R]]: ...
+    @overload
+    def task[**P, R](self, function: Callable[P, R], /) -> Task[P, R]: ...
+    @overload
+    def task(self, /, *, name: str | None = None, **options: Unpack[HandlerOptions]) -> TaskDecorator: ...
+    def task(self, function: Any = None, /, *, name: str | None = None, **options: Unpack[HandlerOptions]) -> Any:
+        """Makes a function a task, as `@bus.task` or `@bus.task(attempts=8)`; see `AsyncBus.task`."""
+        decorate = functools.partial(Task, self._inner, name=name, options=options)
+        return decorate if function is None else decorate(function)
+
+    def use[M: Middleware](self, middleware: M) -> M:
+        """Runs `middleware(call, proceed)` around every handler; see `AsyncBus.use`."""
+        return self._inner.use(middleware)
+
     def run(self) -> None:
         """Starts the handlers, runs until `stop`, Ctrl-C or SIGTERM, and closes the bus."""
         with stop_on_signal(self.stop):
             wait(self._inner.run())
+
+
+def _sent(span: Any, message_id: str, duplicate: bool) -> SentId:
+    note_message_id(span, message_id)
+    sent = SentId(message_id)
+    sent.duplicate = duplicate
+    return sent
 
 
 def _checked(timeout: float | None) -> float | None:
