@@ -31,7 +31,8 @@ func TestChosenPartitions(t *testing.T) {
 
 	// A reader that waits for new messages gets none of the other partitions, old or added.
 	reader := must(f.client.NewReader(f.ctx, f.name, quorate.FromPartitions(1), quorate.From(quorate.Latest())))
-	must(f.client.UpdateTopic(f.ctx, f.name, quorate.WithPartitions(4)))
+	f.fails(errorOf(f.client.UpdateTopic(f.ctx, f.name, quorate.WithPartitions(4))), quorate.Reason("WOULD_MOVE_KEYS"))
+	must(f.client.UpdateTopic(f.ctx, f.name, quorate.WithPartitions(4), quorate.ForcePartitions()))
 	publish(3, text("added"))
 	publish(1, text("first"))
 	var got []quorate.ReceivedMessage

@@ -3,6 +3,7 @@ package quorate
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -22,7 +23,14 @@ func WithPartitions(count uint32) TopicOption {
 	return TopicOption{"partitions", func(t *pb.Topic) { t.Partitions = &count }}
 }
 
-// WithReplicas sets the replication factor. The default is 3, or 1 in a cluster with fewer than three nodes.
+// ForcePartitions lets [Client.UpdateTopic] add partitions although messages with ordering keys are unfinished, or
+// deduplication ids are within their window. Without it, that fails with [ErrWouldMoveKeys].
+func ForcePartitions() TopicOption { return TopicOption{forceField, func(*pb.Topic) {}} }
+
+// forceField is the field of [ForcePartitions], which belongs to the request and not to its topic.
+const forceField = "force"
+
+// WithReplicas sets the replication factor. The default is 3, but 1 until the cluster has three nodes.
 func WithReplicas(count uint32) TopicOption {
 	return TopicOption{"replication_factor", func(t *pb.Topic) { t.ReplicationFactor = &count }}
 }
@@ -127,7 +135,9 @@ func (c *Client) Topics(ctx context.Context) ([]*pb.Topic, error) {
 // UpdateTopic changes the fields that the options set.
 func (c *Client) UpdateTopic(ctx context.Context, name string, options ...TopicOption) (*pb.Topic, error) {
 	topic, mask := topicWith(name, options)
-	response, err := c.topicService().UpdateTopic(ctx, &pb.UpdateTopicRequest{Topic: topic, UpdateMask: mask})
+	request := &pb.UpdateTopicRequest{Topic: topic, UpdateMask: mask, Force: slices.Contains(mask.Paths, forceField)}
+	mask.Paths = slices.DeleteFunc(mask.Paths, func(path string) bool { return path == forceField })
+	response, err := c.topicService().UpdateTopic(ctx, request)
 	return response.GetTopic(), err
 }
 

@@ -140,6 +140,23 @@ quorate pub later x --delay 3d");
 }
 
 #[test]
+fn partitions_that_move_keys_in_use_are_added_only_after_a_confirmation() {
+    let cluster = Cluster::start(1);
+    let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);
+    let answer =
+        |answer: &str, line: &str| run(&format!("echo {answer} | script -qc 'quorate {line}; true' /dev/null"));
+    run("quorate topic create orders; quorate subscription create billing --topic orders; quorate pub orders a --key k
+printf '[[topic]]\\nname = \"orders\"\\npartitions = 4' > file");
+
+    cluster.line("topic update orders --partitions 2").fails(1, &["WOULD_MOVE_KEYS", "offset 0", "--yes"]);
+    assert!(answer("n", "topic update orders --partitions 2").contains("nothing was changed"));
+    assert!(answer("y", "topic update orders --partitions 2").contains("partitions: 1 -> 2"));
+    cluster.line("topic update orders --partitions 3 --yes").ok();
+    assert!(run("quorate apply -f file 2>&1 || true").contains("WOULD_MOVE_KEYS"));
+    assert!(run("quorate apply -f file --yes").contains("3 -> 4"));
+}
+
+#[test]
 fn jobs_are_dropped_as_a_side_effect_only_after_a_confirmation() {
     let cluster = Cluster::start(1);
     let run = |commands: &str| shell(&cluster, cluster.user().home(), commands);

@@ -31,6 +31,7 @@ const MAP_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Topics {
     client: Client,
     pub(crate) options: TopicOptions,
+    force: bool,
 }
 
 /// The settings that the `with_` methods of [`Topics`] choose, as one value for [`Topics::with_options`]. Start from
@@ -200,7 +201,14 @@ pub struct CreatedTopic {
 
 impl Topics {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, options: TopicOptions::default() }
+        Self { client, options: TopicOptions::default(), force: false }
+    }
+
+    /// Lets the following updates add partitions although messages with ordering keys are unfinished, or deduplication
+    /// ids are within their window.
+    #[must_use]
+    pub fn force(self) -> Self {
+        Self { force: true, ..self }
     }
 
     /// Replaces all options that later creations and updates through the returned handle use.
@@ -355,9 +363,10 @@ impl Topics {
     /// Changes a topic.
     ///
     /// # Errors
-    /// `TOPIC_NOT_FOUND`; `ETAG_MISMATCH`.
+    /// `TOPIC_NOT_FOUND`; `ETAG_MISMATCH`. Without [`Topics::force`], `WOULD_MOVE_KEYS` if new partitions would break
+    /// the order of keys, or deduplication.
     pub async fn update(&self, name: impl Into<String>, update: TopicUpdate) -> Result<Topic, ClientError> {
-        let request = update.into_request(name.into(), &self.options);
+        let request = update.into_request(name.into(), &self.options, self.force);
         let response = call(self.client.router(), "UpdateTopic", |channel| {
             let request = request.clone();
             Box::pin(async move { TopicServiceClient::new(channel).update_topic(request).await })

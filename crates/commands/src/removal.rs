@@ -1,10 +1,10 @@
-//! Asks before a command at a terminal removes unread messages.
+//! Asks before a command at a terminal removes unread messages, or moves keys that are in use.
 
 use std::io::{self, IsTerminal};
 
 use clap::Args;
 pub(crate) use quorate_client::Removal;
-use quorate_client::{Client, ClientError, Reason, Subscriptions};
+use quorate_client::{Client, ClientError, Reason, Subscriptions, Topic, TopicUpdate, Topics};
 
 use crate::failure::Failure;
 use crate::terminal::notice;
@@ -12,7 +12,8 @@ use crate::values::counted;
 
 #[derive(Debug, Args)]
 pub(crate) struct Confirmation {
-    /// Remove unread messages without asking. The question comes only if standard input is a terminal
+    /// Remove unread messages, or add partitions to a topic whose keys are in use, without asking. The question comes
+    /// only if standard input is a terminal
     #[arg(short, long)]
     pub(crate) yes: bool,
 }
@@ -42,14 +43,43 @@ impl Confirmation {
         }
         notice!("This removes:");
         lines.iter().for_each(|line| notice!("  {line}"));
-        notice!("Continue? [y/N]");
-        let mut answer = String::new();
-        io::stdin().read_line(&mut answer)?;
-        if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
-            return Ok(true);
-        }
-        Err(Failure::new("nothing was changed").advise("answer y, or add --yes"))
+        ask_to_continue().map(|()| true)
     }
+
+    /// Updates a topic. If new partitions would move keys that are in use, that needs `--yes`, or the user's agreement.
+    pub(crate) async fn update_topic(&self, topics: Topics, name: &str, update: TopicUpdate) -> Result<Topic, Failure> {
+        if !self.yes {
+            match topics.update(name, update.clone()).await {
+                Err(error) if error.is(Reason::WouldMoveKeys) && self.is_needed() => {
+                    notice!("warning: {}", error.message());
+                    ask_to_continue()?;
+                }
+                outcome => return Ok(outcome?),
+            }
+        }
+        Ok(topics.force().update(name, update).await?)
+    }
+}
+
+/// Fails unless the user agrees.
+fn ask_to_continue() -> Result<(), Failure> {
+    notice!("Continue? [y/N]");
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+        return Ok(());
+    }
+    Err(Failure::new("nothing was changed").advise("answer y, or add --yes"))
+}
+
+/// The harm to which the user has agreed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Consent {
+    None,
+    /// The removals that the question has listed.
+    Removals,
+    /// Removals and moved keys, by `--yes`.
+    All,
 }
 
 /// The client's subscriptions, whose deletions and seeks may drop unread messages if the user has agreed.

@@ -36,6 +36,7 @@ pub(crate) fn code(error: &ApiError) -> ErrorCode {
         R::TopicImporting
         | R::TopicInUse
         | R::WouldDropMessages
+        | R::WouldMoveKeys
         | R::QuotaExceeded
         | R::TooManyTopics
         | R::CatalogFull

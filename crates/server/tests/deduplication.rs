@@ -21,7 +21,7 @@ async fn update(address: &str, field: &str, seconds: Option<i64>) -> Result<i64,
     let deduplication_window = seconds.map(|seconds| Duration { seconds, nanos: 0 });
     let topic = Some(v1::Topic { name: "orders".to_owned(), deduplication_window, ..Default::default() });
     let update_mask = Some(FieldMask { paths: vec![field.to_owned()] });
-    let request = v1::UpdateTopicRequest { topic, update_mask, request_id: String::new() };
+    let request = v1::UpdateTopicRequest { topic, update_mask, ..Default::default() };
     let updated = nodes::topics(address).await.update_topic(request).await?.into_inner();
     Ok(updated.topic.unwrap().deduplication_window.unwrap().seconds)
 }

@@ -386,11 +386,11 @@ pub async fn create(address: &str, name: &str, partitions: u32) -> v1::Topic {
     topics(address).await.create_topic(request).await.unwrap().into_inner().topic.unwrap()
 }
 
-/// Gives a topic more partitions.
+/// Gives a topic more partitions, even if its keys are in use.
 pub async fn grow(address: &str, name: &str, partitions: u32) {
     let topic = v1::Topic { name: name.to_owned(), partitions: Some(partitions), ..v1::Topic::default() };
     let update_mask = Some(prost_types::FieldMask { paths: vec!["partitions".to_owned()] });
-    let request = v1::UpdateTopicRequest { topic: Some(topic), update_mask, ..Default::default() };
+    let request = v1::UpdateTopicRequest { topic: Some(topic), update_mask, force: true, ..Default::default() };
     topics(address).await.update_topic(request).await.unwrap();
 }
 

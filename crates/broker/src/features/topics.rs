@@ -1,5 +1,6 @@
 //! The administration of topics.
 
+mod added_partitions;
 pub(crate) mod api;
 pub(crate) mod convert;
 mod defaults;

@@ -143,6 +143,13 @@ impl<'a> LedPartition<'a> {
         if is_needed { expired_ms } else { u64::MAX }
     }
 
+    /// Whether a message's deduplication id is within its window. While the time is uncertain, any id may be.
+    pub(crate) fn has_deduplication_ids(&self) -> bool {
+        let Some(newest_ms) = self.look(|machine| machine.commits().ids().newest_appended_ms()) else { return false };
+        let window_ms = self.map.deduplication_window_ms(self.id.topic);
+        self.now_ms().is_none_or(|now_ms| now_ms.saturating_sub(newest_ms) < window_ms)
+    }
+
     pub(crate) async fn read_barrier(&self) -> Result<(), ApiError> {
         self.group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &self.label()))
     }

@@ -72,7 +72,7 @@ impl TopicOptions {
 }
 
 impl TopicUpdate {
-    pub(super) fn into_request(self, name: String, options: &TopicOptions) -> pb::UpdateTopicRequest {
+    pub(super) fn into_request(self, name: String, options: &TopicOptions, force: bool) -> pb::UpdateTopicRequest {
         let TopicOptions {
             deduplication_window,
             partitioner: _,
@@ -113,7 +113,7 @@ impl TopicUpdate {
         };
         let topic = options.applied_to(topic);
         let update_mask = Some(prost_types::FieldMask { paths });
-        pb::UpdateTopicRequest { topic: Some(topic), update_mask, request_id: request_id() }
+        pb::UpdateTopicRequest { topic: Some(topic), update_mask, request_id: request_id(), force }
     }
 }
 

@@ -54,7 +54,7 @@ pub(crate) enum TopicCommand {
 /// Defaults of a new topic.
 const DEFAULTS: [(&str, &str); 12] = [
     ("partitions", "1"),
-    ("replication_factor", "3, or 1 in a cluster of fewer than 3 nodes"),
+    ("replication_factor", "3, but 1 until the cluster has 3 nodes"),
     ("retention", "the cluster's, usually none: a message stays for 7d, and then until it is acknowledged"),
     ("retention_bytes", "the cluster's, usually forever"),
     ("retention_messages", "forever"),
@@ -204,8 +204,11 @@ impl Update {
         // The broker would take an update without any field for an update of all fields, so none is sent.
         let is_empty = update == TopicUpdate { etag: self.etag.clone(), ..TopicUpdate::default() }
             && options == TopicOptions::default();
-        let topic =
-            if is_empty { old.clone() } else { topics.with_options(options).update(&self.name, update).await? };
+        let topic = if is_empty {
+            old.clone()
+        } else {
+            self.confirmation.update_topic(topics.with_options(options), &self.name, update).await?
+        };
 
         if self.settings.replication_factor == Some(2) {
             notice!("warning: {}", quorate_model::diagnosis::TWO_REPLICAS_WARNING);

@@ -132,13 +132,14 @@ export async function forEachLimited(items, work) {
  * @param {string} etag
  * @param {Json} before
  * @param {Json} after
+ * @param {Record<string, boolean>} [query] further parameters of the request
  */
-export async function update(target, etag, before, after) {
+export async function update(target, etag, before, after, query = {}) {
   const changed = Object.keys(after).filter((field) => JSON.stringify(before[field]) !== JSON.stringify(after[field]));
   if (changed.length === 0) return;
   const mask = changed.map((field) => field.replace(/_(.)/g, (_, letter) => letter.toUpperCase())).join(",");
   const body = { etag, ...Object.fromEntries(changed.map((field) => [field, after[field]])) };
-  await request(target, { method: "PATCH", query: { update_mask: mask }, body });
+  await request(target, { method: "PATCH", query: { ...query, update_mask: mask }, body });
 }
 
 /** @param {number} ms */

@@ -1,5 +1,6 @@
 //! Classic consumer groups. This file has the requests that its modules share.
 
+mod added_partitions;
 mod failover;
 mod members;
 mod offsets;

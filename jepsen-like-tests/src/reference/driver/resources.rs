@@ -176,7 +176,7 @@ impl Driver {
             ("retention", change.age_minutes.or(change.max_messages).is_some()),
             ("acknowledged_retention", change.acknowledged_minutes.is_some()),
         ]);
-        let request = pb::UpdateTopicRequest { topic: Some(topic), update_mask, ..Default::default() };
+        let request = pb::UpdateTopicRequest { topic: Some(topic), update_mask, force: true, ..Default::default() };
         self.done("TopicService/UpdateTopic", request).await
     }
 

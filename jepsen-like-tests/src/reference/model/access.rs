@@ -123,7 +123,16 @@ impl Model {
         Ok(Answer::Done)
     }
 
-    /// The offsets of a group without members expire after seven days.
+    /// A group that has offsets in a topic starts at 0 in the partitions that the topic gets.
+    pub(super) fn start_groups_in(&mut self, topic: TopicName, added: std::ops::Range<u32>) {
+        for group in self.consumer_groups.values_mut() {
+            if group.offsets.keys().any(|(name, _)| *name == topic) {
+                group.offsets.extend(added.clone().map(|partition| ((topic, partition), 0)));
+            }
+        }
+    }
+
+    /// The offsets of a group without members may expire after seven days.
     pub(super) fn expire_groups(&mut self) {
         let expired = self.consumer_groups.extract_if(.., |_, group| group.created_ms + WEEK_MS <= self.now_ms);
         self.used_group_names.extend(expired.map(|(name, _)| name));

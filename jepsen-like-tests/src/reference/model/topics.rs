@@ -120,6 +120,9 @@ impl Model {
         let wanted = partitions.saturating_sub(topic.partition_count());
         let is_invalid = settings.check().is_err() || settings.is_keyed || compacts_letters;
         unspecified_if(wanted > 0 && is_invalid && self.check_room_for_partitions(wanted).is_err())?;
+        // A compacted topic gets more partitions only while it is empty. The driver forces any other growth.
+        let grows_compacted = wanted > 0 && (settings.is_compacted || topic.settings.is_compacted);
+        unspecified_if(grows_compacted && (self.may_receive(name) || (is_invalid && !topic.messages.is_empty())))?;
         // A topic becomes a queue, or the reverse, only while it is empty.
         let converts = settings.is_queue != topic.settings.is_queue;
         unspecified_if(converts && self.may_receive(name))?;
@@ -133,7 +136,9 @@ impl Model {
             // Adding partitions changes the partition of a key or a deduplication id, also for waiting messages.
             unspecified_if(topic.deduplicates_until_ms.is_some_and(|until_ms| until_ms > self.now_ms))?;
             unspecified_if(!topic.incoming.is_empty() || self.half_messages.iter().any(|it| it.topic == name))?;
-            self.check_room_for_partitions(added)?;
+            let has_values = grows_compacted && !topic.messages.is_empty();
+            only_one_of([self.check_room_for_partitions(added), refuse_if(has_values, "RESOURCE_UNUSABLE")])?;
+            self.start_groups_in(name, partitions - added..partitions);
         }
 
         self.note_removable(name);

@@ -10,11 +10,13 @@ use quorate_model::meta::kafka_settings::KafkaSettings;
 use quorate_model::meta::kept_time::has_former_default;
 use quorate_model::meta::topic_options::TopicOptions;
 use quorate_model::{
-    Executed, MetaCommand, MetaReply, NewTopic, Reason, Retention, TopicChange, TopicName, TopicSettings, TopicState,
+    ClusterMap, Executed, MetaCommand, MetaReply, NewTopic, Reason, Retention, TopicChange, TopicName, TopicSettings,
+    TopicState,
 };
 use quorate_proto::internal::{GetOffsetsRequest, GetOffsetsResponse};
 use quorate_proto::v1;
 
+use super::added_partitions::MovedKeys;
 use super::convert::{max_message_bytes, new_cleanup, partitioner, to_wire, window_ms, with_compaction};
 use super::defaults::{limits_after, mark_as_chosen};
 use crate::features::topics;
@@ -142,23 +144,14 @@ impl Session {
             return Err(ApiError::unexpected_reply());
         };
 
-        let mut warnings = Vec::new();
-        if created.replication_factor == 1 {
-            warnings.push(format!(
-                "replication factor 1: when the node of a partition is down, so is the partition; \
-                 {REPLICATION_FACTOR_DEFAULT} nodes or more make {REPLICATION_FACTOR_DEFAULT} the default"
-            ));
-        }
-        if created.replication_factor == 2 {
-            warnings.push(TWO_REPLICAS_WARNING.to_owned());
-        }
         let leaderless = self.wait_for_leaders(&created, deadline).await?;
-        if !leaderless.is_empty() {
-            warnings.push(format!("the topic exists, but has no leader yet in partitions {leaderless:?}"));
-        }
         // The reply may be ahead of this node's map.
         let reached = self.cluster.map.reaching(created.etag, deadline.within(MAP_CATCH_UP)).await;
         let map = reached.unwrap_or_else(|| self.cluster.map.current());
+        let mut warnings = Vec::from_iter(replicas_warning(&map, &created));
+        if !leaderless.is_empty() {
+            warnings.push(format!("the topic exists, but has no leader yet in partitions {leaderless:?}"));
+        }
         let mut settings = map.topic_settings(&created);
         if map.topic_by_id(created.id).is_none() {
             let cleanup = cleanup.unwrap_or_default();
@@ -202,24 +195,30 @@ impl Session {
         Ok(v1::ListTopicsResponse { topics, next_page_token })
     }
 
-    async fn handle_update_topic(
-        &self,
-        request: v1::UpdateTopicRequest,
-        deadline: Deadline,
-    ) -> Result<v1::UpdateTopicResponse, ApiError> {
-        let v1::UpdateTopicRequest { topic, update_mask, request_id } = request;
-        let topic = topic.ok_or_else(|| ApiError::missing("topic"))?;
+    /// Refuses an update of the settings that are chosen at creation.
+    async fn check_fixed_settings(&self, topic: &v1::Topic) -> Result<(), ApiError> {
         if topic.keyed && !self.cluster.topic(&topic.name).await?.id.is_keyed() {
             let expected = "false: only a new topic can be keyed";
             return Err(ApiError::invalid(Reason::InvalidArgument, "topic.keyed", &true, expected));
         }
-        if let Some(asked) = partitioner(&topic)? {
+        if let Some(asked) = partitioner(topic)? {
             let present = self.cluster.topic(&topic.name).await?.id.partitioner();
             if asked != present {
                 let expected = format!("{present}: the partitioner is chosen at creation");
                 return Err(ApiError::invalid(Reason::InvalidArgument, "topic.partitioner", &asked, &expected));
             }
         }
+        Ok(())
+    }
+
+    async fn handle_update_topic(
+        &self,
+        request: v1::UpdateTopicRequest,
+        deadline: Deadline,
+    ) -> Result<v1::UpdateTopicResponse, ApiError> {
+        let v1::UpdateTopicRequest { topic, update_mask, request_id, force } = request;
+        let topic = topic.ok_or_else(|| ApiError::missing("topic"))?;
+        self.check_fixed_settings(&topic).await?;
 
         // Queue and compaction settings are changed relative to the present ones.
         let map = self.cluster.fresh_map(deadline).await;
@@ -243,7 +242,12 @@ impl Session {
         }
 
         let (change, options) = change.into_stored(name);
-        let command = TopicCommand::Update(TopicChange { request_id, etag, ..change }).with_options(options);
+        let change = TopicChange { request_id, etag, ..change };
+        let moved_keys = if force { MovedKeys::Accepted } else { MovedKeys::Refused };
+        if let Some(added) = self.check_added_partitions(&change, options.kafka.as_ref(), moved_keys, deadline).await? {
+            self.start_groups_in(added, deadline).await?;
+        }
+        let command = TopicCommand::Update(change).with_options(options);
         let MetaReply::TopicUpdated { topic } = self.change(&command, deadline).await? else {
             return Err(ApiError::unexpected_reply());
         };
@@ -352,5 +356,18 @@ impl Session {
             }
         };
         self.cluster.ask_leader(partition, Routing::Forward, deadline, Executed::No, ask).await
+    }
+}
+
+/// The warning for a new topic whose replicas tolerate no failure.
+fn replicas_warning(map: &ClusterMap, topic: &TopicState) -> Option<String> {
+    const SINGLE: &str = "replication factor 1: when the node of a partition is down, so is the partition";
+    match topic.replication_factor {
+        1 if map.awaits_nodes(topic.id) => Some(format!(
+            "{SINGLE}; it grows to {REPLICATION_FACTOR_DEFAULT} when the cluster has {REPLICATION_FACTOR_DEFAULT} nodes"
+        )),
+        1 => Some(SINGLE.to_owned()),
+        2 => Some(TWO_REPLICAS_WARNING.to_owned()),
+        _ => None,
     }
 }

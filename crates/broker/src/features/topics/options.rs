@@ -19,6 +19,7 @@ use quorate_model::{
 };
 use quorate_proto::v1;
 
+use super::added_partitions::MovedKeys;
 use super::defaults::mark_as_chosen;
 use crate::access::needs::Needs;
 use crate::platform::error::ApiError;
@@ -107,6 +108,13 @@ impl Session {
             };
             self.fork().require(&needs).await?;
             TopicName::parse(change.name.as_str())?;
+
+            // Kafka's request has no field for `force`, and its users expect that keys move.
+            let added =
+                self.check_added_partitions(&change, options.kafka.as_ref(), MovedKeys::Accepted, self.deadline);
+            if let Some(added) = added.await?.filter(|_| !validate_only) {
+                self.start_groups_in(added, self.deadline).await?;
+            }
             self.commit_topic(TopicCommand::Update(change), options, assignment, validate_only).await
         })
     }

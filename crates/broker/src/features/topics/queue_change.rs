@@ -13,9 +13,8 @@ use crate::routing::router::Routing;
 use crate::session::Session;
 
 impl Session {
-    /// Refuses the change if the topic has messages: a new queue wouldn't know which are handled, and a former one
-    /// would no longer protect its jobs. The check needs no lock, because either keeps a message that slips in.
-    pub(super) async fn check_empty(&self, topic: &TopicState, deadline: Deadline) -> Result<(), ApiError> {
+    /// The number of messages in a topic. Fails if a partition doesn't answer.
+    pub(super) async fn count_messages(&self, topic: &TopicState, deadline: Deadline) -> Result<u64, ApiError> {
         let mut answers = stream::iter(Partition::all(topic)?)
             .map(|partition| async move { self.offsets(&partition, deadline).await })
             .buffer_unordered(PEER_CALLS_AT_ONCE);
@@ -23,6 +22,13 @@ impl Session {
         while let Some(offsets) = answers.next().await.transpose()? {
             messages += offsets.end_offset.saturating_sub(offsets.log_start_offset).saturating_sub(offsets.deleted);
         }
+        Ok(messages)
+    }
+
+    /// Refuses the change if the topic has messages: a new queue wouldn't know which are handled, and a former one
+    /// would no longer protect its jobs. The check needs no lock, because either keeps a message that slips in.
+    pub(super) async fn check_empty(&self, topic: &TopicState, deadline: Deadline) -> Result<(), ApiError> {
+        let messages = self.count_messages(topic, deadline).await?;
         if messages == 0 {
             return Ok(());
         }

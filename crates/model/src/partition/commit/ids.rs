@@ -129,6 +129,12 @@ impl Ids {
         self.periods().and(self.newest.front()).map(|(_, remembered)| remembered.time_ms)
     }
 
+    /// A time that no message with a deduplication id is newer than; `None` if there is no such message.
+    pub fn newest_appended_ms(&self) -> Option<u64> {
+        let appended = self.newest.iter().filter(|(_, remembered)| matches!(remembered.outcome, Outcome::Appended(_)));
+        appended.map(|(_, remembered)| remembered.time_ms).max().or(self.newest_outside_ms())
+    }
+
     pub(super) fn remember(
         &mut self,
         time_ms: u64,

@@ -81,6 +81,11 @@ fn is_consumable(topic: &TopicState) -> bool {
     topic.name.as_str() != quorate_model::coordinator::GROUPS_TOPIC
 }
 
+/// The topic of a partition that exists. Groups get their offsets in a new partition before it does.
+fn topic_of(map: &ClusterMap, partition: PartitionId) -> Option<&Arc<TopicState>> {
+    map.topic_by_id(partition.topic).filter(|topic| partition.index < topic.partition_count())
+}
+
 fn is_missing(error: &GroupError) -> bool {
     matches!(error, GroupError::Topic(error) if error.reason() == Reason::PartitionNotFound)
 }
@@ -161,7 +166,7 @@ impl Session {
 
         let wanted = topics.as_ref().map(|_| named.iter().filter_map(|(_, _, it)| it.as_ref().ok().copied()).collect());
         let mut stored = led.read(|coordinator| stored(coordinator, group, member.as_ref(), wanted)).await??;
-        if topics.is_none() && stored.keys().any(|partition| lookup.map.topic_by_id(partition.topic).is_none()) {
+        if topics.is_none() && stored.keys().any(|partition| topic_of(&lookup.map, *partition).is_none()) {
             lookup.refresh().await?;
         }
 
@@ -169,7 +174,7 @@ impl Session {
         let map = &lookup.map;
         if topics.is_none() {
             let name = |partition: &PartitionId| {
-                let name = map.topic_by_id(partition.topic)?.name.as_str();
+                let name = topic_of(map, *partition)?.name.as_str();
                 let index = i32::try_from(partition.index).ok()?;
                 self.may(Permission::TopicsGet, name).then_some((name, index, Ok(*partition)))
             };

@@ -202,7 +202,7 @@ impl Session {
     }
 
     /// Asks a partition's leader what a subscription owes before `end`. An empty name means all subscriptions.
-    pub(super) async fn count_owed_in(
+    pub(crate) async fn count_owed_in(
         &self,
         partition: &Partition,
         subscription: &str,
@@ -262,7 +262,8 @@ pub(crate) async fn count_owed(
         state.map_or(0, SubscriptionState::generation)
     });
 
-    let mut response = wire::CountOwedResponse { messages: stored.len(), ..Default::default() };
+    let has_deduplication_ids = Some(led.has_deduplication_ids());
+    let mut response = wire::CountOwedResponse { messages: stored.len(), has_deduplication_ids, ..Default::default() };
     // A queue's unhandled jobs are unfinished work too, even if no subscription takes them.
     let counts_unhandled = is_queue && request.subscription.is_empty() && led.map.keeps_unhandled(led.id.topic);
     let mut offsets = if counts_unhandled { led.unhandled_of(&stored) } else { OffsetSet::default() };

@@ -2,11 +2,13 @@
 //!
 //! | module | what it does |
 //! |---|---|
+//! | `added_partitions` | starts groups at 0 in the partitions that a topic is about to get |
 //! | `snapshot` | copies a group out of the coordinator's state, and computes its lag |
 //! | `logs` | finds where the logs of many partitions begin and end |
 //! | `metrics` | the lag and members of the groups that this node coordinates |
 //! | `uncommitted` | the messages that groups hold against retention |
 
+mod added_partitions;
 pub(crate) mod logs;
 pub(crate) mod metrics;
 mod snapshot;
@@ -68,6 +70,9 @@ async fn answer(led: &LedCoordinator, query: &Query) -> Result<QueryGroupsRespon
             let map = led.cluster.map.current();
             let offsets = led.read(|state| uncommitted::first_offsets(state.groups(), &map)).await?;
             return Ok(QueryGroupsResponse { offsets, ..QueryGroupsResponse::default() });
+        }
+        Query::StartIn(added) => {
+            return added_partitions::start_groups(led, added).await.map(|()| QueryGroupsResponse::default());
         }
         Query::Summaries(wanted) => (wanted.names.as_slice(), false),
         Query::Details(name) => (std::slice::from_ref(name), true),

@@ -74,6 +74,10 @@ impl Snapshot {
             let group = coordinator.groups().get(name)?;
             // A committed offset of -1 means that the client has none.
             let offsets = group.offsets.iter().filter_map(|(id, it)| Some((*id, u64::try_from(it.offset).ok()?)));
+            // Groups get their offsets in a new partition before it exists.
+            let exists =
+                |id: &PartitionId| map.topic_by_id(id.topic).is_some_and(|topic| id.index < topic.partition_count());
+            let offsets = offsets.filter(|(id, _)| exists(id));
             let rows = offsets.map(|(id, offset)| (id, Row { committed: Some(offset), ..Row::default() }));
             Some((group.membership.clone(), rows.collect()))
         })?;

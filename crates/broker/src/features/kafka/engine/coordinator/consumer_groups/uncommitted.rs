@@ -61,7 +61,7 @@ pub(super) fn first_offsets(groups: &Groups, map: &ClusterMap) -> Vec<v1::Export
 
 /// The partitions of the topics to which the members subscribe. An old offset in another topic holds nothing, unless
 /// the subscriptions are unknown.
-fn consumed_partitions(group: &Group, map: &ClusterMap) -> Vec<PartitionId> {
+pub(super) fn consumed_partitions(group: &Group, map: &ClusterMap) -> Vec<PartitionId> {
     if group.is_empty() {
         // The members of a mirrored group are in the source cluster, and will need these messages after a promotion.
         return group.offsets.keys().copied().filter(|partition| map.is_importing(partition.topic)).collect();
