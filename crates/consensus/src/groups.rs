@@ -315,6 +315,12 @@ impl RaftGroups {
         self.inner.peers.detector().has_slow_disk(node.get())
     }
 
+    /// When the last message of another node arrived, or else when this node learned of it.
+    #[must_use]
+    pub fn last_message(&self, node: NodeId) -> Option<Instant> {
+        self.inner.peers.detector().last_message(node.get())
+    }
+
     /// When another node was last down or had a slow disk.
     #[must_use]
     pub fn last_unhealthy(&self, node: NodeId) -> Option<Instant> {

@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::classic::{ClassicChange, ClassicGroup, ClassicMember, Protocol};
-pub use self::expiry::EMPTY_GROUP_KEPT_MS;
+pub use self::expiry::{EMPTY_GROUP_KEPT_MS, OffsetExpiry};
 pub use self::groups::{Group, GroupCommand, Groups, Membership};
 pub use self::member_metadata::{CONSUMER_PROTOCOL_TYPE, assigned_partitions, subscribed_topics};
 pub use self::offsets::{CommittedOffset, Committer, NewOffset, OFFSET_METADATA_BYTES_MAX, OffsetCommit};

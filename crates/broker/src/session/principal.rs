@@ -215,6 +215,12 @@ impl Session {
         self.cluster.is_up(node)
     }
 
+    /// Whether a node is reachable, or has been silent for less than `time`.
+    #[must_use]
+    pub fn was_reachable_within(&self, node: NodeId, time: std::time::Duration) -> bool {
+        self.is_reachable(node) || self.cluster.router.groups().last_message(node).is_some_and(|at| at.elapsed() < time)
+    }
+
     /// The node that leads a Raft group, and its term. `None` if no leader is known, or it is unreachable.
     #[must_use]
     pub fn known_leader(&self, group: GroupId) -> Option<(NodeId, u64)> {

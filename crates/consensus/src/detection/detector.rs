@@ -135,6 +135,10 @@ impl FailureDetector {
         self.inbox().disks.get(&node).map(|(latency, _)| *latency).unwrap_or_default()
     }
 
+    pub(crate) fn last_message(&self, node: u64) -> Option<Instant> {
+        self.inbox().suspicions.last_message(node)
+    }
+
     pub(crate) fn last_unhealthy(&self, node: u64) -> Option<Instant> {
         self.inbox().unhealthy_at.get(&node).copied()
     }

@@ -25,6 +25,8 @@ pub(super) struct Suspicions {
 
 struct Peer {
     heard: Instant,
+    /// Like `heard`, but a pause of this process doesn't reset it.
+    last_message: Instant,
     /// Whether its address refuses connections.
     gone: bool,
     /// The report in its last heartbeat.
@@ -48,7 +50,8 @@ impl Suspicions {
         assert!(!nodes.contains(&self.me), "a node must not monitor itself");
         self.peers.retain(|node, _| nodes.contains(node));
         for &node in nodes {
-            self.peers.entry(node).or_insert_with(|| Peer { heard: now, gone: false, report: PeerReport::default() });
+            let new = || Peer { heard: now, last_message: now, gone: false, report: PeerReport::default() };
+            self.peers.entry(node).or_insert_with(new);
         }
     }
 
@@ -56,6 +59,7 @@ impl Suspicions {
     pub(super) fn heard(&mut self, now: Instant, node: u64) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.heard = now;
+            peer.last_message = now;
             peer.gone = false;
         }
     }
@@ -74,6 +78,10 @@ impl Suspicions {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.gone = true;
         }
+    }
+
+    pub(super) fn last_message(&self, node: u64) -> Option<Instant> {
+        self.peers.get(&node).map(|peer| peer.last_message)
     }
 
     pub(super) fn is_gone(&self, node: u64) -> bool {

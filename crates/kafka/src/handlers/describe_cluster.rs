@@ -1,5 +1,7 @@
 //! DescribeCluster, and the parts of the cluster that Metadata reports too.
 
+use std::time::Duration;
+
 use quorate_kafka_wire::ErrorCode;
 use quorate_kafka_wire::messages::describe_cluster_response::DescribeClusterBroker;
 use quorate_kafka_wire::messages::{DescribeClusterRequest, DescribeClusterResponse};
@@ -12,6 +14,10 @@ use crate::topics::{self, Endpoint};
 
 /// The `endpoint_type` that asks for brokers. Kafka's other type asks for controllers, which Quorate doesn't have.
 const BROKERS: i8 = 1;
+
+/// For how long a silent node stays in the list of brokers. librdkafka drops its handle of a broker that isn't listed,
+/// and a transaction then waits for minutes for a coordinator on that broker. Kafka lists a silent broker for 9 s.
+const SILENT_NODE_LISTED: Duration = Duration::from_secs(10);
 
 /// Kafka's ACL operations, by their bit in a set of authorized operations.
 #[derive(Clone, Copy)]
@@ -56,11 +62,11 @@ pub(crate) async fn describe_cluster(call: &Call, request: DescribeClusterReques
     response
 }
 
-/// The endpoints of the nodes that are reachable. Like Kafka, this omits nodes that are down, so that clients don't try
+/// The endpoints of the nodes. Like Kafka, this omits nodes that have been down for a while, so that clients don't try
 /// them.
 pub(super) fn brokers(call: &Call, map: &ClusterMap) -> impl Iterator<Item = Endpoint> {
-    let reachable = map.nodes.keys().filter(|node| call.session.is_reachable(**node));
-    reachable.filter_map(|node| topics::endpoint(call, map, *node))
+    let listed = map.nodes.keys().filter(|node| call.session.was_reachable_within(**node, SILENT_NODE_LISTED));
+    listed.filter_map(|node| topics::endpoint(call, map, *node))
 }
 
 /// The broker id to which clients send administrative requests: the leader of the metadata group, or this node if no

@@ -82,13 +82,15 @@ pub(crate) async fn metadata(call: &Call, request: MetadataRequest) -> MetadataR
 
     let broker = |Endpoint { node_id, host, port, rack }| MetadataResponseBroker { node_id, host, port, rack };
     let brokers: Vec<_> = brokers(call, &map).map(broker).collect();
-    let listed = brokers.iter().map(|broker| broker.node_id).collect();
+    let reachable = map.nodes.keys().filter(|node| call.session.is_reachable(**node));
+    let reachable = BTreeSet::from_iter(reachable.map(|node| topics::broker_id(*node)));
+    let online = brokers.iter().map(|broker| broker.node_id).filter(|id| reachable.contains(id)).collect();
     let with_operations = request.include_topic_authorized_operations;
     let mut response = MetadataResponse {
         brokers,
         cluster_id: Some(topics::cluster_id(&map)),
         controller_id: controller(call),
-        topics: lookups.into_iter().map(|lookup| describe(call, &map, &listed, lookup, with_operations)).collect(),
+        topics: lookups.into_iter().map(|lookup| describe(call, &map, &online, lookup, with_operations)).collect(),
         ..Default::default()
     };
     if request.include_cluster_authorized_operations {
@@ -198,8 +200,8 @@ fn describe(
     described
 }
 
-/// Describes one partition. Its replicas on the reachable nodes in `brokers` are reported as in sync. A leader outside
-/// of `brokers` is reported as missing, because clients get no address for it.
+/// Describes one partition. `brokers` are the listed nodes that are reachable, and its replicas there are reported as
+/// in sync. A leader elsewhere is reported as missing, because clients couldn't use it.
 fn partition(
     call: &Call,
     brokers: &BTreeSet<i32>,

@@ -157,17 +157,53 @@ fn imported_offsets_ignore_members_and_a_group_left_without_offsets_or_members_i
     assert_eq!(state, Coordinator::default());
 }
 
+/// The facts for an expiry at `now_ms`, when the logs of both topics start at offset 10.
+fn facts(map: &ClusterMap, through_index: u64, now_ms: Option<u64>) -> OffsetExpiry<'_> {
+    let log_starts = [(of_topic(1), 10), (of_topic(2), 10)].into();
+    OffsetExpiry { map, through_index, now_ms, kept_ms: OFFSETS_KEPT_MS, log_starts, evicted_until_ms: None }
+}
+
 /// Applies what has expired at `now_ms`, and returns the offsets that are left.
 fn expire(state: &mut Coordinator, through_index: u64, now_ms: Option<u64>) -> Vec<(u64, i64)> {
     let group = state.groups().get("g").expect("the group exists");
-    if let Some(command) = group.expiry("g", &map(), through_index, now_ms, OFFSETS_KEPT_MS) {
+    if let Some(command) = group.expiry("g", &facts(&map(), through_index, now_ms)) {
         assert_eq!(state.apply_group(at(1_000), command), Ok(()));
     }
     offsets(state)
 }
 
 #[test]
-fn offsets_expire_a_week_after_their_topic_was_last_consumed() {
+fn an_idle_offset_stays_while_a_consumer_could_continue_from_it() {
+    let mut state = Coordinator::default();
+    assert_eq!(state.commit(at(1), commit(&[(1, 9), (2, 10)])), Ok(()));
+
+    let map = map();
+    let unanswered = OffsetExpiry { log_starts: BTreeMap::new(), ..facts(&map, 9, Some(u64::MAX)) };
+    assert_eq!(state.groups().get("g").and_then(|group| group.expiry("g", &unanswered)), None);
+    assert_eq!(expire(&mut state, 9, Some(u64::MAX)), [(2, 10)]);
+}
+
+#[test]
+fn a_crowded_coordinator_evicts_the_longest_unused_groups_once_they_are_idle() {
+    let mut state = Coordinator::default();
+    for (time_ms, name) in [(1, "newest"), (2, "oldest"), (3, "newer"), (4, "newest")] {
+        let mut large = OffsetCommit { group: name.to_owned(), ..commit(&[(1, 10)]) };
+        large.offsets[0].metadata = "x".repeat(expiry::CROWDED_BYTES * 2 / 5);
+        assert_eq!(state.evicted_until_ms().is_some(), time_ms == 4);
+        assert_eq!(state.commit(at(time_ms), large), Ok(()));
+    }
+
+    let map = map();
+    let evicted = |now_ms| {
+        let expiry = OffsetExpiry { evicted_until_ms: state.evicted_until_ms(), ..facts(&map, 9, Some(now_ms)) };
+        Vec::from_iter(state.groups().iter().filter_map(|(id, group)| group.expiry(id, &expiry).map(|_| id)))
+    };
+    assert!(evicted(OFFSETS_KEPT_MS).is_empty());
+    assert_eq!(evicted(u64::MAX), ["oldest"]);
+}
+
+#[test]
+fn offsets_before_their_logs_expire_a_week_after_their_topic_was_last_consumed() {
     let mut state = Coordinator::default();
     assert_eq!(state.commit(at(1), commit(&[(1, 1), (2, 2), (3, 3)])), Ok(()));
     assert_eq!(state.apply_group(at(2), generation(0, "connect", true)), Ok(()));
@@ -191,8 +227,7 @@ fn offsets_expire_a_week_after_their_topic_was_last_consumed() {
 fn an_offset_committed_after_its_expiry_was_decided_is_kept() {
     let mut state = Coordinator::default();
     assert_eq!(state.commit(at(1), commit(&[(1, 1), (2, 2)])), Ok(()));
-    let expiry =
-        state.groups().get("g").and_then(|group| group.expiry("g", &map(), 1, Some(u64::MAX), OFFSETS_KEPT_MS));
+    let expiry = state.groups().get("g").and_then(|group| group.expiry("g", &facts(&map(), 1, Some(u64::MAX))));
     assert_eq!(state.commit(at(2), commit(&[(2, 3)])), Ok(()));
     assert_eq!(state.apply_group(at(3), expiry.expect("both have expired")), Ok(()));
     assert_eq!(state.apply_group(at(4), delete(false)), Err(GroupRejected::Outdated));

@@ -51,8 +51,12 @@ async fn metadata_follows_topics_leaders_and_nodes() {
     let refused = client.call(1, &DescribeClusterRequest { endpoint_type: 2, ..request }).await.unwrap();
     assert_eq!(refused.error_code, ErrorCode::MISMATCHED_ENDPOINT_TYPE);
 
-    // A stopped node is neither a broker nor in sync, and its partitions have leaders of a later epoch.
+    // A stopped node is offline at once, but stays a broker for a while. Its partitions have leaders of a later epoch.
     cluster.stop_node(3).await;
+    let is_offline = |response: &MetadataResponse| response.topics[0].partitions[0].offline_replicas == [3];
+    let offline =
+        eventually("the node is offline", async || Some(metadata(&mut client, &["orders"]).await).filter(is_offline));
+    assert_eq!(offline.await.brokers.len(), 3);
     led_topic(&cluster, "orders").await;
     let without = async || {
         let response = metadata(&mut client, &["orders"]).await;

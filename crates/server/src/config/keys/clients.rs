@@ -227,8 +227,9 @@ pub(super) const KEYS: &[Key] = &[
         name: "kafka.offsets_retention_ms",
         kind: Kind::Integer { min: 60_000, max: 3_650 * 86_400_000 },
         default: Some("7d"),
-        about: "Time for which a group's offsets are kept after their commit, and after the group has lost its last \
-                member. Give all nodes the same value.",
+        about: "Least time for which a group's offsets are kept after their commit, and after the group has lost its \
+                last member. An offset also stays while its topic has the records from there on. Give all nodes the \
+                same value.",
     },
     Key {
         name: "push.allowed_urls",

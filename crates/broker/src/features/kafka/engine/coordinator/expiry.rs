@@ -1,13 +1,15 @@
 //! Removes expired offsets, the offsets of deleted topics, groups that have neither members nor offsets, and the
 //! expired members of share groups.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_model::coordinator::GroupCommand;
+use quorate_model::coordinator::{GroupCommand, OffsetExpiry};
 use tracing::info;
 
 use super::LedCoordinator;
+use super::consumer_groups::logs;
 use super::groups::GroupError;
 use crate::platform::background::report;
 use crate::platform::deadline::Deadline;
@@ -35,15 +37,31 @@ async fn expire(led: &LedCoordinator) {
     let through_index = led.group.progress().borrow().applied_index.unwrap_or(0);
     let Some(map) = led.cluster.newest_map(Deadline::after(PEER_CALL_TIMEOUT)).await else { return };
     let env = &led.cluster.env;
-    let kept_ms = led.cluster.config.kafka_limits.offsets_retention_ms;
-    let now_ms = (!env.is_time_uncertain()).then(|| env.wall_clock_ms());
+    let mut expiry = OffsetExpiry {
+        map: &map,
+        through_index,
+        now_ms: (!env.is_time_uncertain()).then(|| env.wall_clock_ms()),
+        kept_ms: led.cluster.config.kafka_limits.offsets_retention_ms,
+        log_starts: BTreeMap::new(),
+        evicted_until_ms: led.look(|coordinator| coordinator.evicted_until_ms()),
+    };
+    let mut asked = BTreeSet::new();
     let mut after = Some(String::new());
     while let Some(start) = after.take() {
+        // Each log is asked for once in a pass, however many groups have an idle offset in it.
+        let idle = led.look(|coordinator| {
+            let groups = coordinator.groups().after(&start).take(GROUPS_AT_ONCE);
+            Vec::from_iter(groups.flat_map(|(_, group)| group.idle_offsets(&expiry)))
+        });
+        let new = idle.into_iter().filter(|(partition, _)| asked.insert(*partition));
+        let ranges = logs::ranges(&led.cluster, &map, new.map(|(partition, _)| (partition, None)).collect()).await;
+        expiry.log_starts.extend(ranges.into_iter().map(|(partition, log)| (partition, log.start_offset)));
+
         let mut commands = Vec::new();
         led.look(|coordinator| {
             for (id, group) in coordinator.groups().after(&start).take(GROUPS_AT_ONCE) {
                 let is_starting = group.is_empty() && led.classic.look(id, |_| ()).is_some();
-                commands.extend(group.expiry(id, &map, through_index, now_ms, kept_ms).filter(|_| !is_starting));
+                commands.extend(group.expiry(id, &expiry).filter(|_| !is_starting));
                 after = Some(id.to_owned());
             }
         });

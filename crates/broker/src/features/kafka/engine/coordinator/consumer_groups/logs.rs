@@ -15,11 +15,11 @@ use crate::routing::peers::Traffic;
 use crate::routing::status::offsets;
 
 /// The offsets of each log. A partition whose leader didn't answer is missing.
-pub(super) type Logs = BTreeMap<PartitionId, LogRange>;
+pub(crate) type Logs = BTreeMap<PartitionId, LogRange>;
 
 /// Asks the leaders for the offsets of these partitions. A partition appears once for each offset that a group has
 /// committed in it, and the answer describes the first unread record after each of those.
-pub(super) async fn ranges(
+pub(crate) async fn ranges(
     cluster: &Cluster,
     map: &ClusterMap,
     partitions: BTreeSet<(PartitionId, Option<u64>)>,
