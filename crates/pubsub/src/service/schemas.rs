@@ -123,7 +123,7 @@ impl PubSub {
 
     pub(super) async fn delete_schema(&self, request: g::DeleteSchemaRequest, deadline: Deadline) -> Result<()> {
         let Loaded { map, name, schema } = self.load_schema(&request.name, deadline).await?;
-        self.session.check_schema_unenforced(&name.local, &schema)?;
+        self.session.check_schema_unenforced(&name.local, &schema, is_native)?;
         commit(&self.session, Schema::delete(&map, &name.local, None), deadline).await.map(drop)
     }
 
@@ -184,7 +184,7 @@ impl PubSub {
         new: Revision,
         deadline: Deadline,
     ) -> Result<g::Schema> {
-        if self.session.is_schema_enforced(&schema) {
+        if self.session.is_schema_enforced(&schema, is_native) {
             let trials = &self.session.validators().trials;
             trials.check_revision(schema.clone(), new.clone()).await?;
         }
@@ -192,6 +192,11 @@ impl PubSub {
         commit(&self.session, schema.write(&map, &name.local, None), deadline).await?;
         Ok(shown(name.full(Kind::Schema), &schema, revision(&schema, None)?, true))
     }
+}
+
+/// Whether a binding restricts this API. Google's clients expect to revise and delete the schemas that they attach.
+fn is_native(binding: &crate::stored::SchemaBinding) -> bool {
+    !binding.attached_by_pubsub
 }
 
 fn content(schema: g::Schema) -> Revision {

@@ -92,9 +92,8 @@ impl PubSub {
 
         if is_schema_named {
             let schema = schema.filter(|schema| *schema != g::SchemaSettings::default());
-            let SchemaBinding { enforced, registry_header, .. } = settings.schema.unwrap_or_default();
             let binding = schema.map(|schema| validation::bind(&map, &schema)).transpose()?;
-            settings.schema = binding.map(|binding| SchemaBinding { enforced, registry_header, ..binding });
+            settings.schema = binding.map(|binding| replacing(settings.schema.take(), binding));
         }
 
         let change = TopicChange { labels, ..retaining(find(&map, &name.local)?, raised_ms) };
@@ -125,6 +124,14 @@ impl PubSub {
         let topics = names.into_iter().map(|name| shown(&map, &project, name)).collect::<Result<_>>()?;
         Ok(g::ListTopicsResponse { topics, next_page_token })
     }
+}
+
+/// The binding that replaces a topic's `present` one. It keeps the settings that this API can't express, unless it
+/// attaches another schema in place of one that only this API's publishers had to match.
+fn replacing(present: Option<SchemaBinding>, new: SchemaBinding) -> SchemaBinding {
+    let Some(present) = present.filter(|present| present.enforced || present.id == new.id) else { return new };
+    let SchemaBinding { enforced, attached_by_pubsub, registry_header, .. } = present;
+    SchemaBinding { enforced, attached_by_pubsub, registry_header, ..new }
 }
 
 /// Looks up a topic that hasn't been deleted.

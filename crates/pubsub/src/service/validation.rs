@@ -68,6 +68,8 @@ pub(super) fn bind(map: &ClusterMap, settings: &g::SchemaSettings) -> Result<Sch
         last_revision_id,
         first_ms,
         last_ms,
+        enforced: true,
+        attached_by_pubsub: true,
         ..SchemaBinding::default()
     })
 }

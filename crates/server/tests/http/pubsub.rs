@@ -264,3 +264,31 @@ async fn a_viewer_sees_resources_without_push_secrets_but_reads_and_changes_noth
     }
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schema_that_this_api_attaches_checks_every_publisher_and_can_still_be_deleted() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    let ok = async |method: &str, path: &str, body: Json| {
+        let answer = call(&address, method, path, body).await;
+        assert_eq!(answer.status, 200, "{method} {path}: {}", answer.body);
+    };
+    ok("POST", "schemas?schemaId=number", json!({"type": "AVRO", "definition": "\"int\""})).await;
+    let typed = json!({"schemaSettings": {"schema": "projects/shop/schemas/number", "encoding": "JSON"}});
+    ok("PUT", "topics/created", typed.clone()).await;
+    ok("PUT", "topics/updated", Json::Null).await;
+    ok("PATCH", "topics/updated", json!({"topic": typed, "updateMask": "schemaSettings"})).await;
+
+    let listed = nodes::topics(&address).await.list_topics(v1::ListTopicsRequest::default()).await.unwrap();
+    let topics = listed.into_inner().topics;
+    assert_eq!(topics.len(), 2);
+    for topic in topics {
+        let messages = vec![nodes::message("1"), nodes::message("text")];
+        let request = v1::PublishRequest { topic: topic.name, partition: None, messages };
+        let results = nodes::publisher(&address).await.publish(request).await.unwrap().into_inner().results;
+        let refusals = Vec::from_iter(results.into_iter().map(|result| Some(nodes::published(result).err()?.reason)));
+        assert_eq!(refusals, [None, Some("SCHEMA_VIOLATION".to_owned())]);
+    }
+    ok("DELETE", "schemas/number", Json::Null).await;
+    cluster.stop().await;
+}

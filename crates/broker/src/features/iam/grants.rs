@@ -29,20 +29,28 @@ pub(crate) fn bound_to<'a>(
 }
 
 impl Session {
-    /// Whether any topic enforces this schema. A topic whose owners may no longer read the schema doesn't count.
+    /// Whether any topic enforces this schema through a binding that `counts`. A topic whose owners may no longer read
+    /// the schema never counts.
     #[must_use]
-    pub fn is_schema_enforced(&self, schema: &Schema) -> bool {
+    pub fn is_schema_enforced(&self, schema: &Schema, counts: fn(&SchemaBinding) -> bool) -> bool {
         let map = self.cluster.map.current();
-        bound_to(&map, schema).any(|(topic, _, binding)| binding.enforced && !is_binding_revoked(&map, topic, &binding))
+        bound_to(&map, schema).any(|(topic, _, binding)| {
+            binding.enforced && counts(&binding) && !is_binding_revoked(&map, topic, &binding)
+        })
     }
 
     /// Checks that a schema may be deleted.
     ///
     /// # Errors
-    /// Fails if a topic enforces the schema. The error doesn't name the topic, because the caller may not be allowed to
-    /// see it.
-    pub fn check_schema_unenforced(&self, name: &str, schema: &Schema) -> Result<(), ApiError> {
-        if !self.is_schema_enforced(schema) {
+    /// Fails if a topic enforces the schema through a binding that `counts`. The error doesn't name the topic, because
+    /// the caller may not be allowed to see it.
+    pub fn check_schema_unenforced(
+        &self,
+        name: &str,
+        schema: &Schema,
+        counts: fn(&SchemaBinding) -> bool,
+    ) -> Result<(), ApiError> {
+        if !self.is_schema_enforced(schema, counts) {
             return Ok(());
         }
         let text =

@@ -154,7 +154,7 @@ impl Session {
             let mut schema = existing(&map, &name)?;
             let command = if revision_id.is_empty() {
                 if !force {
-                    self.check_schema_unenforced(&name, &schema)?;
+                    self.check_schema_unenforced(&name, &schema, |_| true)?;
                 }
                 Schema::delete(&map, &name, None)
             } else {
@@ -285,7 +285,8 @@ fn bind(map: &ClusterMap, asked: &v1::TopicSchema, present: Option<&SchemaBindin
         Ok(Encoding::Unspecified) => present.encoding,
         Ok(_) => asked.encoding,
     };
-    Ok(SchemaBinding { encoding, enforced: true, registry_header: asked.registry_header, ..present })
+    let registry_header = asked.registry_header;
+    Ok(SchemaBinding { encoding, enforced: true, attached_by_pubsub: false, registry_header, ..present })
 }
 
 fn to_wire(name: String, schema: Schema) -> v1::Schema {
