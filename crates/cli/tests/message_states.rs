@@ -62,7 +62,7 @@ async fn cancelling_recalls_a_workers_prefetched_job_and_with_even_if_running_it
     let cluster = Cluster::start(1);
     let client = cluster.client();
     let messages = client.messages();
-    for (name, flag) in [("plain", ""), ("keyed", " --ordered")] {
+    for (name, flag) in [("plain", " --unordered"), ("keyed", "")] {
         cluster.line(&format!("topic create {name} --partitions 1")).ok();
         cluster.line(&format!("subscription create {name} -t {name}{flag}")).ok();
         let publisher = client.publisher(name).build().await.unwrap();
@@ -80,7 +80,7 @@ async fn cancelling_recalls_a_workers_prefetched_job_and_with_even_if_running_it
             started.send((job, finish)).unwrap();
             finished
         };
-        let concurrency = if flag.is_empty() { 1 } else { 8 };
+        let concurrency = if name == "plain" { 1 } else { 8 };
         let worker = tokio::spawn(async move { subscriber.run(concurrency, handler).await });
         let (running, finish) = jobs.recv().await.unwrap();
 
