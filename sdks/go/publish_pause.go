@@ -47,6 +47,10 @@ func (p *Publisher) keyPaused(key string) *Error {
 	return newError(ErrKeyPaused, "the ordering key %q is paused after a failed message; call ResumeKeys", key)
 }
 
+// stopsItsKey reports whether a message's failure affects the later ones of its key. Those that are buffered behind a
+// Publish have other callers, which rely on no order.
+func (p *Publisher) stopsItsKey(m *queuedMessage) bool { return p.pausesKeys || !m.isAwaited }
+
 // pauseKeys marks the buffered messages that would follow a gap, because an earlier message of their key is about to
 // fail. The window's batches, of which none may be stored, return to the queue. Marked messages fail when their turn
 // comes, because Flush relies on the order of outcomes.
@@ -62,7 +66,9 @@ func (q *partitionQueue) pauseKeys(failed []*queuedMessage) {
 		paused = &p.paused
 	}
 	for _, m := range failed {
-		paused.add(m.OrderingKey)
+		if p.stopsItsKey(m) {
+			paused.add(m.OrderingKey)
+		}
 	}
 	var returned []*queuedMessage
 	for _, b := range q.window {

@@ -27,7 +27,9 @@ func (q *partitionQueue) removeRefused(err *Error) bool {
 		switch {
 		case isRefused[position]:
 			m.refusal, refused = err, append(refused, m)
-			failedKeys.add(m.OrderingKey)
+			if q.publisher.stopsItsKey(m) {
+				failedKeys.add(m.OrderingKey)
+			}
 		case failedKeys.has(m.OrderingKey):
 			m.refusal = q.publisher.keyPaused(m.OrderingKey)
 		default:

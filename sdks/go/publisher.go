@@ -216,7 +216,8 @@ func (p *Publisher) Publish(ctx context.Context, message Message) (Published, er
 // Send queues a message, and waits only while the buffer is full. A partition stores messages in the order in which
 // Send accepted them. Don't modify the message's data until it has an outcome. After an error, nothing was sent.
 //
-// If a message fails, so do the buffered later ones of its ordering key, with [ErrKeyPaused].
+// If a message fails, so do the buffered later ones of its ordering key, with [ErrKeyPaused]. Among messages with a
+// DeduplicationID, only [PauseKeysOnFailure] ensures that.
 func (p *Publisher) Send(ctx context.Context, message Message) (*Receipt, error) {
 	return p.enqueue(ctx, message, false)
 }
