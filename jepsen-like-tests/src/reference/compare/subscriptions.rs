@@ -144,8 +144,7 @@ fn compare_partition(
     };
     it.equal("the completeness of a subscription's status", (false, false), (*unavailable, *depths_partial));
     // No step sets a circuit breaker, or reaches a limit of deliveries.
-    it.equal("the state of a breaker", (0, None), (*breaker_state, *breaker_open_time));
-    it.equal("the reached limit", &None, reached_limit);
+    it.equal("the breaker and the limit", (0, None, &None), (*breaker_state, *breaker_open_time, reached_limit));
     it.count("a subscription's end offset", log.end_offset, *end_offset);
 
     let entries = model.entries_of(subscription).filter(|(place, ..)| place.partition == *partition);
