@@ -9,7 +9,7 @@ use crate::http::curl;
 use crate::support::{Cluster, at_least, data, eventually};
 use crate::teams::Teams;
 
-/// A backup of 0.5.0 with the topic `reports`, and its schedules `often` (`*/90 * 1 1 *`) and `daily` (`0 9 */1 * MON`).
+/// A backup of 0.5.0: the topic `reports`, and the schedules `often` (`*/90 * 1 1 *`) and `daily` (`0 9 */1 * MON`).
 pub(crate) const AMBIGUOUS_SCHEDULES: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-of-ambiguous-schedules");
 

@@ -72,6 +72,7 @@ const WITH_CURL: &[&str] = &[
     "publisher_id::",
     "references::",
     "repair::",
+    "resumed_reads::",
     "routes::",
     "stream_deletion::",
     "streams::",
