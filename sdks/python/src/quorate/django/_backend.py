@@ -106,7 +106,9 @@ class Backend(BaseTaskBackend):
         try:
             return self._shared.bus.task_status(id)
         except QuorateError as error:
-            if error.reason in _NOT_FOUND:
+            # A secured cluster refuses an id of another topic. A key without access to the bus fails at the store too.
+            is_foreign = error.reason == "PERMISSION_DENIED" and not self._stored(attempts_key(id))
+            if is_foreign or error.reason in _NOT_FOUND:
                 raise TaskResultDoesNotExist(id) from error
             raise
 
