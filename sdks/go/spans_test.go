@@ -34,7 +34,7 @@ func TestConsumerSpansAreChildrenOfProducerSpans(t *testing.T) {
 		f.equal(got, want)
 	}
 	f.topic(quorate.Keyed())
-	f.subscribe(quorate.WithPauses(time.Hour))
+	f.subscribe(quorate.Unordered(), quorate.WithPauses(time.Hour))
 	must(f.client.Fetch(f.ctx, f.name, 1, 0))
 	f.fails(errorOf(f.publisher().Send(f.ctx, quorate.Message{Priority: 10})), quorate.ErrInvalidArgument)
 	expect("/receive true", "/send false")

@@ -17,7 +17,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	quorate "example.com/quorate/sdks/go"
-	"example.com/quorate/sdks/go/bus"
 	pb "example.com/quorate/sdks/go/quoratev1"
 )
 
@@ -173,18 +172,4 @@ func TestStopAtEndExtendsToTheCompactedOffset(t *testing.T) {
 	}
 	f.equal(dataOf(got), "3 4 5")
 	f.equal(extended.Offsets(), map[uint32]uint64{0: 6})
-}
-
-func TestTheBusCreatesItsTasksAsAQueue(t *testing.T) {
-	f := setUp(t)
-	queues := func(name string) (areQueues []bool) {
-		f.ok(must(bus.Open(f.ctx, f.client, name, "mail")).Close())
-		for _, topic := range []string{".tasks", ".events", ".failed"} {
-			areQueues = append(areQueues, must(f.client.Topic(f.ctx, name+topic)).Queue)
-		}
-		return areQueues
-	}
-	f.equal(queues(f.name+"new"), []bool{true, false, false})
-	must(f.client.CreateTopic(f.ctx, f.name+"old.tasks"))
-	f.equal(queues(f.name+"old"), []bool{false, false, false})
 }

@@ -3,6 +3,8 @@ package bus_test
 import (
 	"context"
 	"errors"
+	"os"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -15,6 +17,30 @@ import (
 func must[T any](value T, err error) T {
 	check(err)
 	return value
+}
+
+func TestAMemberRunsATaskAndReadsItsResult(t *testing.T) {
+	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
+	defer cancel()
+	node := quoratetest.Start(t, quoratetest.Secure())
+	file := filepath.Join(t.TempDir(), "shop.toml")
+	check(os.WriteFile(file, []byte("[[bus]]\nname = \"shop\"\n"), 0o600))
+	must(node.Run("apply", file))
+	access := pb.NewAccessServiceClient(node.Connect(t).Conn())
+	key := must(access.CreateKey(ctx, &pb.CreateKeyRequest{Name: "till"}))
+	must(access.GrantRole(ctx, &pb.GrantRoleRequest{
+		Grant: &pb.Grant{Caller: "key:till", Role: "member", Pattern: "shop.*"},
+	}))
+
+	shop := must(bus.Open(ctx, node.Connect(t, quorate.WithKey(key.Secret)), "shop", "till"))
+	defer shop.Close()
+	double := bus.NewTask[int, int](shop, "double")
+	submitted := must(double.Submit(ctx, 21))
+	check(double.Handle(func(_ context.Context, n int) (int, error) { return 2 * n, nil }, bus.Attempts(9)))
+	check(shop.Start(ctx))
+	if got := must(submitted.Result(ctx)); got != 42 {
+		t.Errorf("got %d, want 42", got)
+	}
 }
 
 func TestAPublisherAsksOnlyAboutItsOwnTasks(t *testing.T) {
