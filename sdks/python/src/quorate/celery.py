@@ -33,7 +33,7 @@ from ._subscriber import Subscriber
 
 __all__ = ["Backend", "Transport"]
 
-# Celery retries by publishing again, so only a lost worker uses up an attempt, also of the tasks that it has prefetched.
+# Celery retries by publishing again. A lost worker uses up an attempt, also of the tasks that it has prefetched.
 _ATTEMPTS = 20
 # For a prefetch count of 0, which means no limit.
 _PREFETCH_MAX = 10_000
