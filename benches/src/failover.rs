@@ -1,4 +1,4 @@
-//! Measures how long publishing and consuming stall when a node is killed, frozen, brought back, or restarted gracefully.
+//! Measures how long clients stall when a node is killed, frozen, brought back, or restarted gracefully.
 //!
 //! `harness failover` is its counterpart for correctness: it uses one partition, can also isolate a node, and checks
 //! the history.
