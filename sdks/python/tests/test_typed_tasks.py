@@ -9,12 +9,13 @@ import textwrap
 import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from queue import Queue
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT, fails, on_event_loop, texts
+from waiting import TIMEOUT, fails, on_event_loop, texts, until
 
 import quorate
 from quorate import AsyncClient, BusCall, Client, Step, TaskError
@@ -110,7 +111,10 @@ def test_the_first_result_wins_unless_it_is_older_than_its_task(client: Client) 
     topic_id = client.topics.get("shop.tasks").topic_id
     reused = quorate._core.message_id(topic_id, 0, 1)
     results.put(reused, b'"an earlier task"')
-    client.topics.list()
+    earlier = results.get(reused)
+    assert earlier
+    later = earlier.update_time + timedelta(milliseconds=2)
+    until(lambda: datetime.now(UTC) > later)
     assert charge.submit().id == reused
     with bus:
         assert [charge.handle(id).result(TIMEOUT) for id in (overtaken.id, reused)] == [
