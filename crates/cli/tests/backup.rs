@@ -55,7 +55,9 @@ fn backups_are_incremental_and_damaged_files_are_never_restored() {
     run("mirror promote copy").fails(1, &["never copied whole"]);
 
     fs::remove_file(&second).unwrap();
-    assert!((1_000_000..10_000_000).contains(&copied()), "the missing file is copied, the partial topic is not");
+    let partial = run("backup create DIR -o json").fails(3, &["topic copy is left out"]).object();
+    let bytes = partial["copied_bytes"].as_u64().unwrap();
+    assert!((1_000_000..10_000_000).contains(&bytes), "the missing file is copied, the partial topic is not");
     fs::write(directory.path().join("data/notes.txt"), "not ours").unwrap();
     assert_eq!(run("backup prune DIR --keep 1d -o json").ok().object()["runs"], 0);
     assert_eq!(run("backup prune DIR --keep 0s -o json").ok().object()["runs"], 3);
