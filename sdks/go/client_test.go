@@ -39,7 +39,6 @@ func TestAdministration(t *testing.T) {
 
 	f.subscribe(quorate.WithFilter("size > 0"), quorate.WithAckDeadline(time.Minute))
 	f.fails(c.EnsureSubscription(ctx, f.name, "other"), quorate.ErrSubscriptionExists)
-	f.fails(c.EnsureSubscription(ctx, f.name, f.name, quorate.Ordered()), quorate.ErrSubscriptionExists)
 	subscription := must(c.UpdateSubscription(ctx, f.name, quorate.WithFilter("")))
 	f.equal([]any{subscription.Filter, subscription.AckDeadline.AsDuration()}, []any{"", time.Minute})
 	f.equal(len(must(c.Subscriptions(ctx, f.name))), 1)

@@ -25,7 +25,7 @@ func TestAMemberRunsATaskAndReadsItsResult(t *testing.T) {
 	node := quoratetest.Start(t, quoratetest.Secure())
 	file := filepath.Join(t.TempDir(), "shop.toml")
 	check(os.WriteFile(file, []byte("[[bus]]\nname = \"shop\"\n"), 0o600))
-	must(node.Run("apply", file))
+	must(node.Run("apply", "--file", file))
 	access := pb.NewAccessServiceClient(node.Connect(t).Conn())
 	key := must(access.CreateKey(ctx, &pb.CreateKeyRequest{Name: "till"}))
 	must(access.GrantRole(ctx, &pb.GrantRoleRequest{
