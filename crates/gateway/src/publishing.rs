@@ -1,5 +1,5 @@
-//! Gives an error status to a publish that has stored nothing. In gRPC such a call succeeds, and each of its results has
-//! an error. But many HTTP clients look only at the status.
+//! Gives an error status to a publish that has stored nothing. In gRPC such a call succeeds, and each of its results
+//! has an error. But many HTTP clients look only at the status.
 
 use futures::stream::{self, StreamExt};
 use http::{Response, StatusCode};

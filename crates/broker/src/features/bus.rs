@@ -1,5 +1,5 @@
 //! `BusService`: creates what one use of a bus needs (docs/clients/bus-protocol.md). Events, tasks and results then
-//! travel through the ordinary operations, and the broker keeps no state for a bus besides its topics and subscriptions.
+//! travel through the ordinary operations, and a bus has no state besides its topics and subscriptions.
 //!
 //! | module | what it does |
 //! |---|---|

@@ -77,8 +77,8 @@ impl BusJoin<'_> {
         self.names.topic.name_in(&self.request.bus)
     }
 
-    /// Creates the topic of the use if it is missing. The dead-letter topic comes first, so that a caller who may create
-    /// topics leaves nothing that a member would have to create.
+    /// Creates the topic of the use if it is missing. The dead-letter topic comes first, so that a caller who may
+    /// create topics leaves nothing that a member would have to create.
     async fn ensure_topic(&self) -> Result<(), ApiError> {
         let name = self.topic_name();
         if self.session.cluster.find(|map| map.topic(&name).map(drop)).await?.is_none() {
