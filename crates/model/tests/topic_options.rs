@@ -89,7 +89,7 @@ fn contradicting_settings_are_refused() {
 
     apply(machine, TopicCommand::Create(new("t")), compact()).unwrap();
     let limit = || TopicCommand::Update(TopicChange { retention: Some(Retention::default()), ..change("t") });
-    assert!(apply(machine, limit(), TopicOptions::default()).unwrap_err().starts_with("retention: the topic takes"));
+    assert!(apply(machine, limit(), TopicOptions::default()).unwrap_err().starts_with("retention: the topic is"));
     apply(machine, limit(), setting("cleanup.policy", "compact,delete")).unwrap();
     assert!(apply(machine, TopicCommand::Update(change("t")), compact()).unwrap_err().starts_with("retention"));
 

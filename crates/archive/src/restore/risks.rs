@@ -115,8 +115,8 @@ pub(super) fn lowered_replicas(originals: &[Original], target: &ClusterMap) -> O
     }
     (!lowered.is_empty()).then(|| {
         format!(
-            "this cluster has too few nodes for the replicas of {}; add nodes, then raise the factor with \
-             `quorate topic update`",
+            "this cluster has too few nodes for the replicas of {}; add nodes, then raise any factor that stays low \
+             with `quorate topic update`",
             listed(&lowered, "topics")
         )
     })

@@ -1,6 +1,6 @@
 //! The reference model of the metadata state machine: simple, and not optimized for speed or size.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_model::{
     DeadLetterPolicy, MetaCommand, NewSubscription, NewTopic, NodeCommand, NodeId, NodeInfo, Reason,
@@ -37,6 +37,8 @@ pub(crate) struct Reference {
     pub(crate) topics: BTreeMap<TopicName, PlainTopic>,
     pub(crate) version: u64,
     topics_ever: u64,
+    /// The ids of the topics that have one replica only until there are three nodes.
+    awaiting_nodes: BTreeSet<u64>,
     /// Completed topic requests: maps kind, topic name and request id to the id of the affected topic.
     done: BTreeMap<(&'static str, TopicName, String), u64>,
     pub(crate) subscriptions: BTreeMap<SubscriptionName, PlainSubscription>,
@@ -97,6 +99,11 @@ impl Reference {
         if self.stores.insert(node, info.clone()) != Some(info) {
             self.version += 1;
         }
+        for topic in self.topics.values_mut() {
+            if self.stores.len() >= 3 && self.awaiting_nodes.remove(&topic.id) {
+                *topic = PlainTopic { etag: self.version, replicas: 3, ..*topic };
+            }
+        }
         Ok(())
     }
 
@@ -120,6 +127,9 @@ impl Reference {
         let etag = self.version;
         self.topics_ever += 1;
         let plain = PlainTopic { id: self.topics_ever, etag, partitions, replicas, max_message_bytes };
+        if replication_factor.is_none() && replicas == 1 {
+            self.awaiting_nodes.insert(plain.id);
+        }
         self.done.insert(("create", name.clone(), request_id), plain.id);
         self.topics.insert(name, plain);
         Ok(())
@@ -153,7 +163,8 @@ impl Reference {
             return Err(Reason::InvalidArgument);
         }
 
-        if changed != *topic {
+        let chooses_replicas = replication_factor.is_some() && self.awaiting_nodes.remove(&topic.id);
+        if changed != *topic || chooses_replicas {
             self.version += 1;
             *topic = PlainTopic { etag: self.version, ..changed };
         }
