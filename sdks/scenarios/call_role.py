@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 import quorate
+from billing_role import Invoice, Purchase, issue
 from output import report
 
 
@@ -25,9 +26,10 @@ class Counter:
 
 def call(client: quorate.Client, timeout: str) -> None:
     bus = functools.cache(lambda name: client.bus(name, "scenario"))
+    billing = functools.cache(lambda task: bus("shop").task(name=task)(issue))
     for line in sys.stdin:
         try:
-            result = make_call(client, bus, int(timeout), line)
+            result = make_call(client, bus, billing, int(timeout), line)
             report("ok" if result is None else f"ok {result}")
         except quorate.QuorateError as error:
             report("error", error.reason)
@@ -35,7 +37,13 @@ def call(client: quorate.Client, timeout: str) -> None:
             report("error ValueError")
 
 
-def make_call(client: quorate.Client, bus: Callable[[str], quorate.Bus], timeout: int, line: str) -> object:
+def make_call(
+    client: quorate.Client,
+    bus: Callable[[str], quorate.Bus],
+    billing: Callable[[str], quorate.Task[[Purchase], Invoice]],
+    timeout: int,
+    line: str,
+) -> object:
     match line.split():
         case ["get", topic]:
             client.topics.get(topic)
@@ -55,7 +63,7 @@ def make_call(client: quorate.Client, bus: Callable[[str], quorate.Bus], timeout
         case ["resume", topic, offset]:
             return len(list(client.reader(topic, start="latest", positions={0: int(offset)}, stop_at_end=True)))
         case ["fetch", subscription, count]:
-            with client.subscriber(subscription) as subscriber:
+            with client.subscriber(subscription, reconnect_timeout=timeout) as subscriber:
                 return len(subscriber.ack(subscriber.fetch(int(count), timeout)))
         case ["request", name, data]:
             return bus(name).send_request("echo", data, timeout=timeout)
@@ -63,6 +71,12 @@ def make_call(client: quorate.Client, bus: Callable[[str], quorate.Bus], timeout
             return bus(name).submit_task("job", data, deduplication_id=data, key=data)
         case ["start", name, id]:
             bus(name).start_saga(bus(name).create_saga("order", [quorate.Step("step")]), id, id)
+        case ["buy", task, items, gate]:
+            submitted = billing(task).submit(Purchase(int(items), gate), deduplication_id=items)
+            return f"{submitted.id} {str(submitted.duplicate).lower()}"
+        case ["invoice", task, id]:
+            invoice = billing(task).handle(id).result(timeout)
+            return f"{invoice.cents} {invoice.issuer}"
         case _:
             sys.exit(f"unknown call {line!r}")
     return None

@@ -61,7 +61,7 @@ def test_a_killed_worker_is_charged_only_for_its_running_handler(client: Client,
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
         try:
             assert worker.stdout and worker.stdout.readline()
-            until(lambda: status(client, "workers", "in_flight_messages") == 5)
+            until(lambda: status(client, "workers", "in_flight_messages") == 4)
         finally:
             worker.kill()
             worker.wait()

@@ -4,7 +4,7 @@
 //! off. So the client asks the node itself, and ends the connection only if nothing at all arrives.
 
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
@@ -36,16 +36,17 @@ impl Pulse {
         MonitoredIo { stream, pulse: Arc::clone(self) }
     }
 
-    /// Makes the node send something. If it doesn't, cuts the connection and returns true.
+    /// Probes the node. If it falls silent before it answers, cuts the connection and returns true.
     pub(super) async fn cut_if_silent(&self, channel: Channel) -> bool {
-        self.was_heard.store(false, Ordering::Relaxed);
         let mut health = HealthClient::new(channel);
-        if tokio::time::timeout(SILENCE_MAX, health.check(HealthCheckRequest::default())).await.is_ok() {
-            return false;
-        }
-        tokio::time::sleep(LAST_READ_TIME).await;
-        if self.was_heard.load(Ordering::Relaxed) {
-            return false;
+        let mut probe = pin!(health.check(HealthCheckRequest::default()));
+        self.was_heard.store(true, Ordering::Relaxed);
+        // Other bytes only extend the wait, because the node may have sent them before it froze.
+        while self.was_heard.swap(false, Ordering::Relaxed) {
+            if tokio::time::timeout(SILENCE_MAX, &mut probe).await.is_ok() {
+                return false;
+            }
+            tokio::time::sleep(LAST_READ_TIME).await;
         }
         self.is_cut.store(true, Ordering::Release);
         self.reader.wake();

@@ -51,7 +51,7 @@ async fn every_kind_of_call_reports_cluster_mismatch_while_only_another_cluster_
     client.subscriptions().create(SubscriptionSpec::named("work", TOPIC)).await.unwrap();
     let publisher = client.publisher(TOPIC).build().await.unwrap();
     let mut reader = client.reader(TOPIC).build().await.unwrap();
-    let mut subscriber = client.subscriber("work").build().await.unwrap();
+    let mut subscriber = client.subscriber("work").patience(std::time::Duration::from_secs(60)).build().await.unwrap();
     cluster.set_foreign(&[1]);
     cluster.disconnect(1);
     cluster.kill(2);

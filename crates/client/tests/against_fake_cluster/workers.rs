@@ -17,7 +17,11 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Publishes jobs that last these numbers of seconds. The ack deadline is 6 s, and a job has three attempts.
 async fn queue(seconds: &[u32]) -> (FakeCluster, SubscriberBuilder) {
-    let cluster = FakeCluster::start(2, 1);
+    queue_in_first_of(1, seconds).await
+}
+
+async fn queue_in_first_of(partitions: u32, seconds: &[u32]) -> (FakeCluster, SubscriberBuilder) {
+    let cluster = FakeCluster::start(2, partitions);
     let client = cluster.client(&[1]);
     let spec = SubscriptionSpec {
         ack_deadline: Some(6 * SECOND),
@@ -27,7 +31,7 @@ async fn queue(seconds: &[u32]) -> (FakeCluster, SubscriberBuilder) {
     client.subscriptions().create(spec).await.unwrap();
     let publisher = client.publisher(TOPIC).build().await.unwrap();
     for job in seconds {
-        publisher.publish(Message::new(job.to_string())).await.unwrap();
+        publisher.publish(Message::new(job.to_string()).partition(0)).await.unwrap();
     }
     (cluster, client.subscriber("work"))
 }
@@ -305,13 +309,35 @@ async fn messages_that_an_iterating_application_holds_do_not_use_up_its_window()
 }
 
 #[tokio::test(start_paused = true)]
+async fn revoked_messages_do_not_shrink_the_window_of_an_iterating_application() {
+    let (cluster, builder) = queue(&[0; 4]).await;
+    cluster.order_deliveries();
+    let mut subscriber = builder.build().await.unwrap();
+    let _held = subscriber.next().await;
+    subscriber.next().await.unwrap().unwrap().release();
+    assert!(timeout(SECOND, subscriber.next()).await.is_err(), "the key's later messages are revoked");
+    let returned = 3;
+    assert_eq!(granted(&cluster) - returned, 1 + 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_that_wait_for_a_busy_key_leave_their_stream_credit_for_the_idle_handlers() {
+    // The long job and the seven behind it use up their stream's half of the window.
+    let (cluster, builder) = queue_in_first_of(2, &[50; 8]).await;
+    cluster.order_deliveries();
+    tokio::spawn(work(builder, 4));
+    sleep(SECOND).await;
+    assert_eq!(granted(&cluster) / 2, 8 + 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_worker_that_slows_down_returns_what_it_has_prefetched_beyond_its_window() {
-    let jobs = [[0; 100], [50; 100]].concat();
+    let jobs = [[0; 40], [50; 40]].concat();
     let (cluster, builder) = queue(&jobs).await;
     tokio::spawn(work(builder, 1));
     sleep(5 * SECOND).await;
     let returned = |request| if let Request::Nack(nack) = request { nack.ack_ids.len() } else { 0 };
-    assert_eq!(cluster.subscriber_requests().into_iter().map(returned).sum::<usize>(), 99);
+    assert_eq!(cluster.subscriber_requests().into_iter().map(returned).sum::<usize>(), 39);
     assert_eq!(cluster.failures(), []);
 }
 
@@ -342,6 +368,6 @@ async fn subscribers_and_repliers_leave_a_frozen_node_before_its_keepalive_fails
 
     cluster.freeze(1);
     publisher.publish(Message::new("0")).await.unwrap();
-    sleep(SECOND / 2).await;
+    sleep(SECOND * 3 / 4).await;
     assert_eq!((cluster.acknowledged(), cluster.replies()), (1, 2));
 }

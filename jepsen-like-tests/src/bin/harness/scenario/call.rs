@@ -13,6 +13,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::Outcome;
+use super::billing::{Invoice, Purchase};
 use crate::print_line;
 
 const STREAM: &str = "key";
@@ -68,23 +69,41 @@ impl Caller {
                 return Ok(messages.len().to_string());
             }
             ["fetch", subscription, count] => {
-                let mut subscriber = client.subscriber(subscription).build().await?;
+                let mut subscriber = client.subscriber(subscription).patience(timeout).build().await?;
                 let settled = Delivery::ack_all(subscriber.fetch(count.parse()?, timeout).await?).await?;
                 subscriber.close(timeout).await;
                 return Ok(settled.len().to_string());
             }
-            ["request", bus, data] => return Ok(self.bus(bus).await?.send_request("echo", data).await?),
+            _ => return self.call_bus(words).await,
+        }
+        Ok(String::new())
+    }
+
+    async fn call_bus(&mut self, words: &[&str]) -> Outcome<String> {
+        match *words {
+            ["request", bus, data] => Ok(self.bus(bus).await?.send_request("echo", data).await?),
             ["submit", bus, data] => {
                 let options = SubmitOptions::default().deduplication_id(data).key(data);
-                return Ok(self.bus(bus).await?.submit("job", data, options).await?.to_string());
+                Ok(self.bus(bus).await?.submit("job", data, options).await?.to_string())
             }
             ["start", bus, id] => {
                 let bus = self.bus(bus).await?;
                 bus.start_saga(&bus.create_saga("scenario", [step("step")])?, id, id).await?;
+                Ok(String::new())
             }
-            _ => return Err(format!("{words:?} isn't a call").into()),
+            ["buy", task, items, gate] => {
+                let task = self.bus("shop").await?.task::<Purchase, Invoice>(task);
+                let purchase = Purchase { items: items.parse()?, gate: gate.into() };
+                let submitted = task.submit_with(&purchase, SubmitOptions::default().deduplication_id(items)).await?;
+                Ok(format!("{} {}", submitted.id(), submitted.duplicate()))
+            }
+            ["invoice", task, id] => {
+                let task = self.bus("shop").await?.task::<Purchase, Invoice>(task);
+                let invoice = task.handle(id.parse()?).result(self.timeout).await?;
+                Ok(format!("{} {}", invoice.cents, invoice.issuer))
+            }
+            _ => Err(format!("{words:?} isn't a call").into()),
         }
-        Ok(String::new())
     }
 
     async fn bus(&mut self, name: &str) -> Result<&Bus, ClientError> {
