@@ -6,6 +6,7 @@ from concurrent.futures import Future
 from functools import partial
 
 import quorate
+from billing_role import bill
 from call_role import call
 from output import report
 from saga_role import saga
@@ -37,7 +38,7 @@ def download(client: quorate.Client, message_id: str) -> None:
     client.blobs.read(message_id, sys.stdout.buffer)
 
 
-ROLES: list[Callable[..., None]] = [publish, read, work, upload, download, saga, serve, call]
+ROLES: list[Callable[..., None]] = [publish, read, work, upload, download, saga, serve, bill, call]
 
 if __name__ == "__main__":
     with quorate.Client(timeout=int(sys.argv[2]) if sys.argv[1] == "call" else None) as client:

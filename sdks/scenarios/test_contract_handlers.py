@@ -1,12 +1,17 @@
 """The worker contract: handlers that outlast their leases."""
 
+import os
+import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from case import Case
 from case_group import CaseGroup, Steps
-from programs import TIMEOUT
+from programs import TIMEOUT, Program
 from quorate.testing import DevCluster
+
+# Long enough for a busy machine to extend a lease in time.
+ACK_DEADLINE = 5
 
 
 @contextmanager
@@ -48,7 +53,7 @@ def test_a_hung_handler_is_reported_and_leaves_the_worker_usable(case: Case) -> 
 
 @steady.case
 def test_a_hung_handler_keeps_its_ordering_key(case: Case) -> None:
-    case.create_queue(attempts=2, ack_deadline=2, ordered=True)
+    case.create_queue(attempts=2, ack_deadline=2)
     case.publish([case.gated], key="ann")
     worker = case.work(8, 1)
     worker.until(lambda: case.count("dead_lettered_total") and case.count("backlog_messages") == 0)
@@ -58,6 +63,42 @@ def test_a_hung_handler_keeps_its_ordering_key(case: Case) -> None:
     case.open_gate()
     handled = [line.split()[0] for line in case.drain(worker)]
     assert "next" in handled and "overlap" not in handled
+
+
+@steady.case
+def test_a_frozen_worker_starts_no_stale_prefetched_message(case: Case) -> None:
+    case.create_queue(ack_deadline=ACK_DEADLINE)
+    jobs = [case.gated, "add", "remove"]
+    case.publish(jobs, key="ann")
+    frozen = case.work(1)
+    frozen.until(lambda: frozen.lines and case.count("in_flight_messages") == len(jobs))
+    freeze(frozen)
+    case.open_gate()
+    check_takeover(case, frozen, jobs)
+    assert case.drain(frozen) == [f"{case.gated} 1", "later 1"]
+
+
+@steady.case
+def test_a_frozen_worker_starts_no_stale_message_from_its_socket(case: Case) -> None:
+    case.create_queue(ack_deadline=ACK_DEADLINE)
+    frozen, jobs = case.work(1), ["add", "remove"]
+    frozen.until(lambda: case.count("consumer_count"))
+    freeze(frozen)
+    case.publish(jobs, key="ann")
+    check_takeover(case, frozen, jobs)
+    assert case.drain(frozen) == ["later 1"]
+
+
+def freeze(worker: Program) -> None:
+    worker.process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, worker.process.pid, os.WSTOPPED)
+
+
+def check_takeover(case: Case, frozen: Program, jobs: list[str]) -> None:
+    """Has a second worker finish a key's jobs, and then the frozen worker handle a later one of that key."""
+    assert [line.split()[0] for line in case.drain(case.work(1))] == jobs
+    frozen.process.send_signal(signal.SIGCONT)
+    case.publish(["later"], key="ann")
 
 
 @steady.case

@@ -1,5 +1,6 @@
 //! `harness scenario`: the scenarios' program for the Rust SDK. `sdks/scenarios/README.md` describes its roles.
 
+mod billing;
 mod call;
 mod saga;
 mod workers;
@@ -37,6 +38,8 @@ pub(crate) enum Role {
     Saga { action: String, previous: Option<String> },
     /// Runs a request, a task and a saga's action of a bus until SIGTERM.
     Serve { bus: String },
+    /// Runs a task with a result until SIGTERM.
+    Bill { task: String },
     /// Makes one call for each line of the input.
     Call { timeout_seconds: u64 },
 }
@@ -64,6 +67,7 @@ impl Role {
                 Self::Download { message_id } => download(&client()?, message_id).await,
                 Self::Saga { action, previous } => saga::work(client()?, action, previous.as_deref()).await,
                 Self::Serve { bus } => workers::serve(client()?, bus).await,
+                Self::Bill { task } => billing::work(client()?, task).await,
                 Self::Call { timeout_seconds } => call::answer_lines(Duration::from_secs(*timeout_seconds)).await,
             }
         })

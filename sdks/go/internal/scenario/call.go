@@ -33,8 +33,8 @@ func errorOf[T any](_ T, err error) error { return err }
 func call(ctx context.Context, timeout time.Duration) {
 	c := caller{timeout: timeout, publishers: map[string]*quorate.Publisher{}, buses: map[string]*bus.Bus{}}
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		words := append(strings.Fields(lines.Text()), "")
-		result, err := c.call(ctx, words[0], words[1], words[2])
+		words := append(strings.Fields(lines.Text()), "", "")
+		result, err := c.call(ctx, words[0], words[1], words[2], words[3])
 		if failure, ok := errors.AsType[*quorate.Error](err); ok {
 			fmt.Println("error", failure.Reason)
 		} else {
@@ -43,7 +43,7 @@ func call(ctx context.Context, timeout time.Duration) {
 	}
 }
 
-func (c *caller) call(ctx context.Context, kind, name, data string) (_ string, err error) {
+func (c *caller) call(ctx context.Context, kind, name, data, gate string) (_ string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	if c.client == nil {
@@ -84,6 +84,8 @@ func (c *caller) call(ctx context.Context, kind, name, data string) (_ string, e
 			return "", err
 		}
 		return strconv.Itoa(len(batch.Deliveries)), batch.AckRest(ctx)
+	case "buy", "invoice":
+		return c.callBilling(ctx, kind, name, data, gate)
 	}
 	return c.callBus(ctx, kind, name, data)
 }
@@ -104,13 +106,25 @@ func (c *caller) resume(ctx context.Context, topic string, offset uint64) (strin
 	return strconv.Itoa(count), nil
 }
 
-func (c *caller) callBus(ctx context.Context, kind, name, data string) (reply string, err error) {
+func (c *caller) bus(ctx context.Context, name string) *bus.Bus {
 	if c.buses[name] == nil {
-		if c.buses[name], err = bus.Open(ctx, c.client, name, "scenario"); err != nil {
-			return "", err
-		}
+		c.buses[name] = must(bus.Open(ctx, c.client, name, "scenario"))
 	}
-	switch b := c.buses[name]; kind {
+	return c.buses[name]
+}
+
+func (c *caller) callBilling(ctx context.Context, kind, name, data, gate string) (string, error) {
+	task := bus.NewTask[purchase, invoice](c.bus(ctx, "shop"), name)
+	if kind == "buy" {
+		submitted, err := task.Submit(ctx, purchase{must(strconv.Atoi(data)), gate}, bus.WithDeduplicationID(data))
+		return fmt.Sprintf("%s %t", submitted.ID, submitted.Duplicate), err
+	}
+	result, err := task.Result(ctx, data)
+	return fmt.Sprintf("%d %s", result.Cents, result.Issuer), err
+}
+
+func (c *caller) callBus(ctx context.Context, kind, name, data string) (reply string, err error) {
+	switch b := c.bus(ctx, name); kind {
 	case "request":
 		err = b.SendRequest(ctx, "echo", data, &reply)
 		return reply, err
