@@ -153,7 +153,7 @@ async def test_a_violation_fails_alone(
                 with fails("SCHEMA_VIOLATION") as raised:
                     receipt.result()
                 assert wrong_fields[n] in raised.value.message
-            elif pauses and any(wrong < n and wrong % 4 == n % 4 for wrong in wrong_fields):
+            elif (pauses or not has_ids) and any(wrong < n and wrong % 4 == n % 4 for wrong in wrong_fields):
                 with fails("KEY_PAUSED"):
                     receipt.result()
             else:
