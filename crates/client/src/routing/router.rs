@@ -356,6 +356,12 @@ impl Router {
         if outcome.is_ok() {
             nodes.iter().filter(|node| !node.reachable).for_each(|node| self.links.doubt(&node.address));
         }
+        // A watcher without a seed node waits for a connection, and a lookup starts one. Otherwise, a client that needs
+        // only its first node wouldn't learn of a failover while that node is frozen.
+        let lacks_seed = self.seeds().watched.len() < SEED_NODES;
+        if lacks_seed {
+            self.addresses(&view).into_iter().for_each(|address| drop(self.links.connection_to_watch(address)));
+        }
         outcome
     }
 
