@@ -41,9 +41,9 @@ func (m *ReceivedMessage) Blob() (Blob, bool) {
 // another node after a failure. Only ctx limits the time of an upload.
 func (c *Client) PublishBlob(
 	ctx context.Context, topic string, message Message, source io.Reader,
-) (_ Published, err error) {
-	ctx, endSpan := c.startSend(ctx, topic)
-	defer func() { endSpan(err) }()
+) (published Published, err error) {
+	ctx, endSpan := c.startPublish(ctx, topic)
+	defer func() { endSpan(published.ID, err) }()
 	message.Attributes = c.traced(ctx, message.Attributes)
 	message.DeduplicationID = cmp.Or(message.DeduplicationID, rand.Text())
 	if err := message.check(); err != nil {

@@ -150,6 +150,7 @@ func TestTheSpansOfATaskAreNamedAfterIt(t *testing.T) {
 	id := must(b.Submit(f.ctx, "mail", "ann"))
 	send, process := next(f, spans), next(f, spans)
 	f.equal([]string{send.Name(), process.Name()}, []string{"send mail", "process mail"})
+	f.equal(send.Attributes()["messaging.message.id"], id)
 	f.equal(process.Attributes(), map[string]any{
 		"messaging.system": "quorate", "messaging.operation.type": "process", "messaging.operation.name": "process",
 		"messaging.destination.name": f.name + ".tasks", "messaging.message.id": id,

@@ -24,14 +24,15 @@ type handlerRun struct {
 	first    *lease // The delivery that the handler got.
 	lease    *lease // The newest delivery of the message. Nil after a nack for the time limit.
 	// transacted is the delivery that the handler has added to a transaction, if any.
-	transacted *lease
-	ctx        context.Context
-	cancel     context.CancelFunc // Nil until the handler is launched.
-	startedAt  time.Time
-	canceledAt time.Time // Zero within the time limit.
-	holdsKey   bool
-	isHung     bool // The handler has ignored its canceled context for an ack deadline.
-	sawLoss    bool // LeaseLost has returned true.
+	transacted  *lease
+	ctx         context.Context
+	cancel      context.CancelFunc // Nil until the handler is launched.
+	startedAt   time.Time
+	canceledAt  time.Time // Zero within the time limit.
+	holdsKey    bool
+	isHung      bool // The handler has ignored its canceled context for an ack deadline.
+	sawLoss     bool // LeaseLost has returned true.
+	isUnlimited bool // See LiftTimeLimit.
 }
 
 // start gives a delivery a handler slot. The caller holds mu, as for all methods in this file that don't lock it.
@@ -172,15 +173,18 @@ func (d *Delivery) LeaseLost() bool {
 	return isLost
 }
 
-// SawLeaseLost reports whether [Delivery.LeaseLost] has returned true, so that the handler may have stopped early.
-func (d *Delivery) SawLeaseLost() bool {
+// LiftTimeLimit keeps the lease until the handler returns, so that an outage doesn't fail a handler that only has to
+// store its result. The handler's context still ends. If [Delivery.LeaseLost] has returned true, the work may have
+// stopped early, so it does nothing, and returns false.
+func (d *Delivery) LiftTimeLimit() bool {
 	r := d.run
 	if r == nil {
-		return false
+		return true
 	}
 	r.consumer.mu.Lock()
 	defer r.consumer.mu.Unlock()
-	return r.sawLoss
+	r.isUnlimited = !r.sawLoss
+	return r.isUnlimited
 }
 
 // ackIDForTransaction returns the ack id of the message's newest delivery.
@@ -207,7 +211,7 @@ func (k *consumer) supervise(r *handlerRun, now time.Time) {
 		k.warn("quorate: a running handler has lost its lease; another worker may get its message", l)
 	}
 	if r.canceledAt.IsZero() {
-		if ran := now.Sub(r.startedAt); ran >= k.maxExtension+k.ackDeadline {
+		if ran := now.Sub(r.startedAt); ran >= k.maxExtension+k.ackDeadline && !r.isUnlimited {
 			r.canceledAt = now
 			r.cancel()
 			k.giveUp(r, fmt.Sprintf("the handler was canceled after %s", ran.Round(time.Second)))

@@ -221,3 +221,24 @@ func TestAFailedAttemptIsLogged(t *testing.T) {
 	want := fmt.Sprintf("message_id=%s attempt=1 error=boom", f.read(f.name)[0].ID)
 	f.equal(strings.Contains(log.String(), want), true)
 }
+
+func TestAHandlerThatLiftsItsTimeLimitKeepsItsLease(t *testing.T) {
+	f := setUp(t)
+	f.topic()
+	f.subscribe(quorate.WithAckDeadline(time.Second), quorate.WithPauses(time.Hour))
+	f.publish(text("lifted"), text("limited"))
+	wait, open := f.gate()
+	defer open()
+	lifted, limited := make(chan context.Context, 1), make(chan context.Context, 1)
+	f.consume(func(ctx context.Context, d *quorate.Delivery) error {
+		if string(d.Data) == "lifted" && d.LiftTimeLimit() {
+			lifted <- ctx
+		} else {
+			limited <- ctx
+		}
+		wait()
+		return nil
+	}, quorate.WithMaxExtension(0))
+	next(f, next(f, limited).Done()) // This handler has started after the other one.
+	f.ok(next(f, lifted).Err())
+}

@@ -29,7 +29,7 @@ type queuedMessage struct {
 	Receipt
 	bytes      int
 	acceptedAt time.Time
-	endSpan    func(error)
+	endSpan    endPublish
 	isAwaited  bool   // The caller of Publish gets the error, so Flush doesn't report it.
 	isPaused   bool   // An earlier message of its key has failed.
 	refusal    *Error // Why the message is left out of its batch.

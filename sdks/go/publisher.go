@@ -223,16 +223,16 @@ func (p *Publisher) Send(ctx context.Context, message Message) (*Receipt, error)
 }
 
 func (p *Publisher) enqueue(ctx context.Context, message Message, isAwaited bool) (*Receipt, error) {
-	ctx, endSpan := p.client.startSend(ctx, p.topic.name)
+	ctx, endSpan := p.client.startPublish(ctx, p.topic.name)
 	receipt, err := p.accept(ctx, message, isAwaited, endSpan)
 	if err != nil {
-		endSpan(err)
+		endSpan("", err)
 	}
 	return receipt, err
 }
 
 func (p *Publisher) accept(
-	ctx context.Context, message Message, isAwaited bool, endSpan func(error),
+	ctx context.Context, message Message, isAwaited bool, endSpan endPublish,
 ) (*Receipt, error) {
 	if message.Attributes != nil || p.client.hasTracing || ctx.Value(traceKey{}) != nil { // Otherwise it needs no map.
 		message.Attributes = p.client.traced(ctx, message.Attributes)
@@ -379,9 +379,9 @@ func (p *Publisher) resolve(m *queuedMessage, published Published, err *Error) {
 		p.mu.Unlock()
 	}
 	if err != nil {
-		m.endSpan(err)
+		m.endSpan("", err)
 	} else {
-		m.endSpan(nil) // A nil *Error isn't a nil error.
+		m.endSpan(published.ID, nil) // A nil *Error isn't a nil error.
 	}
 	m.published, m.err, m.Message = published, err, Message{}
 	p.buffer.Release(p.bufferShare(m))

@@ -18,12 +18,15 @@ type Span struct {
 	// These are set where a consumer has them.
 	Subscription, MessageID string
 	Attempt                 int
+
+	storedID *string // Gets the id of a published message before its span ends.
 }
 
 // Name returns the span's name, such as "process charge" for a task, and "process orders" for a topic's message.
 func (s Span) Name() string { return s.Operation + " " + cmp.Or(s.Handler, s.Destination) }
 
 // Attributes returns the span's attributes by OpenTelemetry's conventions for messaging. Each is a string or an int.
+// The span of a publish has the message's id only when it ends.
 func (s Span) Attributes() map[string]any {
 	attributes := map[string]any{
 		"messaging.system":           "quorate",
@@ -33,6 +36,9 @@ func (s Span) Attributes() map[string]any {
 	}
 	if s.Subscription != "" {
 		attributes["messaging.destination.subscription.name"] = s.Subscription
+	}
+	if s.storedID != nil {
+		s.MessageID = *s.storedID
 	}
 	if s.MessageID != "" {
 		attributes["messaging.message.id"] = s.MessageID
@@ -62,5 +68,20 @@ func (c *Client) StartSpan(ctx context.Context, span Span) (_ context.Context, e
 }
 
 func (c *Client) startSend(ctx context.Context, destination string) (context.Context, func(error)) {
-	return c.StartSpan(ctx, Span{Operation: "send", Destination: destination, Handler: spanname.Of(ctx)})
+	return c.StartSpan(ctx, Span{Operation: "send", Destination: destination})
+}
+
+// endPublish ends the span of one message, whose id is empty after an error.
+type endPublish func(id string, err error)
+
+func (c *Client) startPublish(ctx context.Context, topic string) (context.Context, endPublish) {
+	if c.startSpan == nil {
+		return ctx, func(string, error) {}
+	}
+	span := Span{Operation: "send", Destination: topic, Handler: spanname.Of(ctx), storedID: new(string)}
+	ctx, end := c.startSpan(ctx, span)
+	return ctx, func(id string, err error) {
+		*span.storedID = id
+		end(err)
+	}
 }

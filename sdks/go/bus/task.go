@@ -46,7 +46,7 @@ func (t Task[In, Out]) Handle(handle func(context.Context, In) (Out, error), opt
 		if err := run(ctx, delivery); err != nil || result == nil || !h.hasResult {
 			return err
 		}
-		if delivery.SawLeaseLost() {
+		if !delivery.LiftTimeLimit() {
 			return errors.New("the result is discarded, because the handler may have stopped at its lost lease")
 		}
 		return t.bus.storeResult(h, delivery, result)
