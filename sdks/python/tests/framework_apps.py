@@ -1,11 +1,14 @@
-"""The sources of a small Celery application and of a Django app. Each `send.py` submits a task for each input line."""
+"""The sources of a small Celery application and of a Django project, which share the bus `shop`."""
 
 CELERY = {
     "tasks.py": """
 import os, pathlib, time
 from celery import Celery
+from kombu import Exchange, Queue
 
-app = Celery("tasks", broker="quorate://celery")
+app = Celery("tasks", broker="quorate://shop")
+app.conf.task_queues = [Queue("celery"), Queue("other", Exchange("bank", "topic"), "pay.#")]
+app.conf.task_routes = {"tasks.flaky": {"exchange": "bank", "routing_key": "pay.card"}}
 app.conf.broker_transport = "quorate.celery:Transport"
 app.conf.result_backend = "quorate.celery:Backend"
 app.conf.task_acks_late = True
@@ -33,23 +36,28 @@ def held(name):
         time.sleep(0.05)
     return name
 """,
-    "send.py": """
-import sys, tasks
-
-for line in sys.stdin:
-    print(tasks.square.delay(int(line)).id)
-""",
 }
 
-DJANGO_SETTINGS = """
-INSTALLED_APPS = ["billing", "quorate.django"]
-MIDDLEWARE = []
-OPTIONS = {"bus": "django", "attempts": 3, "retry": 0.1}
-TASKS = {"default": {"BACKEND": "quorate.django.Backend", "QUEUES": ["default", "reports"], "OPTIONS": OPTIONS}}
-"""
-
 DJANGO = {
-    "shop/urls.py": "urlpatterns = []",
+    "manage.py": """
+import os
+from django.core.management import execute_from_command_line
+
+os.environ["DJANGO_SETTINGS_MODULE"] = "shop.settings"
+execute_from_command_line()
+""",
+    "shop/__init__.py": "",
+    "shop/settings.py": """
+INSTALLED_APPS = ["billing", "quorate.django"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+LOGGING = {
+    "version": 1,
+    "handlers": {"file": {"class": "logging.FileHandler", "filename": "log"}},
+    "loggers": {"quorate": {"handlers": ["file"]}},
+}
+OPTIONS = {"bus": "shop", "attempts": 3, "retry": 0.1}
+TASKS = {"default": {"BACKEND": "quorate.django.Backend", "QUEUES": ["default", "reports"], "OPTIONS": OPTIONS}}
+""",
     "billing/__init__.py": "",
     "billing/models.py": """
 from django.db import models
@@ -121,11 +129,26 @@ def reached(result, *states):
         result.refresh()
     return result
 """,
-    "send.py": """
-import sys
+}
+
+# For the project's settings. It writes the name of each span to a file.
+DJANGO_TRACING = """
+import quorate
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider, export
+
+provider = TracerProvider()
+exporter = export.ConsoleSpanExporter(out=open("spans", "a"), formatter=lambda span: span.name + "\\n")
+provider.add_span_processor(export.SimpleSpanProcessor(exporter))
+trace.set_tracer_provider(provider)
+quorate.configure_tracing(spans=True)
+"""
+
+# For each line of input, it submits a task through each framework.
+SENDER = """
+import sys, tasks
 from prelude import *
 
 for line in sys.stdin:
-    print(square.enqueue(int(line)).id)
-""",
-}
+    print(tasks.square.delay(int(line)).id, square.enqueue(int(line)).id)
+"""

@@ -2,13 +2,13 @@
 
 import json
 import subprocess
-import sys
+import textwrap
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 import pytest
-from framework_apps import CELERY, DJANGO, DJANGO_SETTINGS
+from framework_apps import CELERY, DJANGO, DJANGO_TRACING, SENDER
 from programs import output_of, python
 from waiting import TIMEOUT, status, until
 
@@ -22,12 +22,11 @@ TASKS_PER_FAULT = 15
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
     directory = tmp_path_factory.mktemp("frameworks")
     key, declaration = str(directory / "member.key"), directory / "buses.toml"
-    declaration.write_text('[[bus]]\nname = "celery"\n\n[[bus]]\nname = "django"\n')
+    declaration.write_text('[[bus]]\nname = "shop"\n')
 
     with DevCluster(3, secure=True) as cluster, pytest.MonkeyPatch.context() as patch:
         cluster.cli("apply", "--file", str(declaration))
-        cluster.cli("access", "key", "create", "shop", "--role", "member", "--on", "celery.*", "--file", key)
-        cluster.cli("access", "grant", "key:shop", "member", "--on", "django.*")
+        cluster.cli("access", "key", "create", "shop", "--role", "member", "--on", "shop.*", "--file", key)
         for name, value in (cluster.env | {"QUORATE_KEY_FILE": key}).items():
             patch.setenv(name, value)
         yield cluster
@@ -45,17 +44,10 @@ def write(files: dict[str, str]) -> None:
         Path(name).write_text(text)
 
 
-@pytest.fixture
-def celery_app(cluster: DevCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture(autouse=True)
+def project(cluster: DevCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    write(CELERY)
-
-
-@pytest.fixture
-def django_project(cluster: DevCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    subprocess.run([sys.executable, "-m", "django", "startproject", "shop", "."], check=True)
-    write(DJANGO | {"shop/settings.py": Path("shop/settings.py").read_text() + DJANGO_SETTINGS})
+    write(CELERY | DJANGO)
 
 
 def celery_worker(*options: str) -> AbstractContextManager[subprocess.Popen[str]]:
@@ -72,46 +64,47 @@ def django_worker(*options: str) -> Iterator[None]:
         assert worker.wait(TIMEOUT) == 0
 
 
-def check_squares_through_failovers(cluster: DevCluster, bus: str, print_results: str) -> None:
+def test_both_have_every_result_after_a_killed_and_a_frozen_leader(cluster: DevCluster, admin: Client) -> None:
     """One process submits tasks before and after each fault. Another reads all results while the node is still down."""
-    ids: list[str] = []
-    with python("send.py") as sender:
+    print_results = """
+        import tasks
+        from prelude import *
+
+        of_celery = [tasks.app.AsyncResult(id).get(interval=0.05) for id, _ in ids]
+        print([of_celery, [reached(square.get_result(id)).return_value for _, id in ids]])
+    """
+    ids: list[list[str]] = []
+    with celery_worker(), python("-c", SENDER) as sender, django_worker("--concurrency", "2"):
 
         def send() -> None:
             assert sender.stdin and sender.stdout
             print(*range(len(ids), len(ids) + TASKS_PER_FAULT), sep="\n", file=sender.stdin, flush=True)
-            ids.extend([sender.stdout.readline().strip() for _ in range(TASKS_PER_FAULT)])
+            ids.extend([sender.stdout.readline().split() for _ in range(TASKS_PER_FAULT)])
 
         for fault in (cluster.kill_leader, cluster.freeze_leader):
             send()
             try:
-                fault(f"{bus}.tasks")
+                fault("shop.tasks")
                 send()
-                results = json.loads(output_of(f"ids = {ids}\n{print_results}"))
+                results = json.loads(output_of(f"ids = {ids}\n{textwrap.dedent(print_results)}"))
             finally:
                 cluster.heal()
-            assert results == [number * number for number in range(len(ids))]
+            assert results == [[number * number for number in range(len(ids))]] * 2
+        until(lambda: status(admin, "shop.task.celery-celery", "backlog_messages") == 0)
 
 
-@pytest.mark.usefixtures("celery_app")
-def test_celery_has_every_result_after_a_killed_and_a_frozen_leader(cluster: DevCluster, admin: Client) -> None:
-    with celery_worker():
-        program = "import tasks; print([tasks.app.AsyncResult(id).get(interval=0.05) for id in ids])"
-        check_squares_through_failovers(cluster, "celery", program)
-        until(lambda: status(admin, "celery.task.celery-celery", "backlog_messages") == 0)
-
-
-@pytest.mark.usefixtures("celery_app")
-def test_celery_retries_delays_composes_and_rejects_tasks(admin: Client) -> None:
+def test_celery_routes_retries_delays_composes_and_rejects_tasks(admin: Client) -> None:
     program = """
         import celery, pytest, quorate
         from tasks import *
 
         square.apply_async([1], countdown=3600, queue="later")
         app.send_task("unregistered", queue="other")
-        quorate.Client().bus("celery", "test").submit_task("celery-other", "not of Celery")
+        quorate.Client().bus("shop", "test").submit_task("celery-other", "not of Celery")
         summed = celery.chord([square.s(2), square.s(3)], total.s())()
-        mended, failed = flaky.apply_async([2], queue="other"), flaky.delay(3)
+        mended, failed = flaky.delay(2), flaky.apply_async([3], queue="celery", exchange="", routing_key="celery")
+        with pytest.raises(celery.exceptions.QueueNotFound, match="refund.card"):
+            flaky.apply_async([0], routing_key="refund.card")
 
         assert mended.get(interval=0.05) == 2
         with pytest.raises(OSError, match="the bank is closed"):
@@ -122,17 +115,21 @@ def test_celery_retries_delays_composes_and_rejects_tasks(admin: Client) -> None
         with pytest.raises(NotImplementedError, match="no broadcasts"):
             failed.revoke()
     """
+
+    def dead_letters() -> list[str]:
+        return [message.attributes["task"] for message in admin.reader("shop.failed", stop_at_end=True)]
+
     with celery_worker("--queues", "celery,other,later"):
         output_of(program)
-        until(lambda: len(list(admin.reader("celery.failed", stop_at_end=True))) == 2)
-        [(_, later)] = admin.messages.list_by_state("celery.task.celery-later")
+        until(lambda: dead_letters().count("celery-other") == 2)
+        assert [name for name in dead_letters() if name.startswith("celery-")] == ["celery-other"] * 2
+        [(_, later)] = admin.messages.list_by_state("shop.task.celery-later")
         assert later.state == "scheduled"
 
 
-@pytest.mark.usefixtures("celery_app")
 def test_a_stopping_celery_worker_finishes_its_tasks_and_returns_the_others(admin: Client) -> None:
     def states() -> list[str]:
-        return sorted(found.state for _, found in admin.messages.list_by_state("celery.task.celery-held"))
+        return sorted(found.state for _, found in admin.messages.list_by_state("shop.task.celery-held"))
 
     output_of("import tasks\nfor name in 'abcdef': tasks.held.apply_async([name], queue='held')")
     with celery_worker("--queues", "held", "--prefetch-multiplier", "2") as worker:
@@ -147,7 +144,6 @@ def test_a_stopping_celery_worker_finishes_its_tasks_and_returns_the_others(admi
     assert states() == ["done"] * finished + ["waiting"] * (6 - finished)
 
 
-@pytest.mark.usefixtures("celery_app")
 def test_celery_creates_a_store_with_its_expiry(
     cluster: DevCluster, admin: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -164,22 +160,14 @@ def test_celery_creates_a_store_with_its_expiry(
     assert admin.topics.get("fresh.results").retention.age.seconds == 7200
 
 
-@pytest.mark.usefixtures("django_project")
-def test_django_has_every_result_after_a_killed_and_a_frozen_leader(cluster: DevCluster) -> None:
-    with django_worker("--concurrency", "2"):
-        program = "from prelude import *; print([reached(square.get_result(id)).return_value for id in ids])"
-        check_squares_through_failovers(cluster, "django", program)
-
-
-@pytest.mark.usefixtures("django_project")
-def test_a_django_result_follows_its_task() -> None:
+def test_a_django_result_follows_its_task_and_only_declared_tasks_run() -> None:
     program = """
         from prelude import *
         import datetime, pytest
         from django.tasks.exceptions import TaskResultDoesNotExist
         from django.utils import timezone
 
-        bus = quorate.Client().bus("django", "test")
+        bus = quorate.Client().bus("shop", "test")
         tomorrow = timezone.now() + datetime.timedelta(days=1)
         later = square.get_result(square.using(run_after=tomorrow, priority=5).enqueue(3).id)
         assert (later.status, later.args, later.task.run_after, later.task.priority) == ("READY", [3], tomorrow, 5)
@@ -206,12 +194,21 @@ def test_a_django_result_follows_its_task() -> None:
         for id in ("", "nothing", "../a", bus.submit_task("other", 1)):
             with pytest.raises(TaskResultDoesNotExist):
                 square.get_result(id)
+
+        fields = {"args": [], "kwargs": {}, "queue_name": "default", "priority": 0, "run_after": None}
+        for path in ("billing.tasks.undeclared", "stranger.task"):
+            id = bus.submit_task("django-default", fields | {"path": path, "enqueued_at": "2020-01-02"})
+            assert "isn't a function with @task" in bus.wait_for_task(id).last_error
+        print(failed.id)
     """
+    write({"shop/settings.py": DJANGO["shop/settings.py"] + DJANGO_TRACING})
     with django_worker():
-        output_of(program)
+        failed = output_of(program).strip()
+    assert not Path("ran").exists()
+    assert f"task billing.tasks.flaky failed: message {failed}, attempt 3, the last" in Path("log").read_text()
+    assert {"send billing.tasks.flaky", "process billing.tasks.flaky"} <= {*Path("spans").read_text().splitlines()}
 
 
-@pytest.mark.usefixtures("django_project")
 def test_a_django_worker_keeps_to_queues_and_priorities_and_closes_connections() -> None:
     enqueue = """
         from prelude import *
@@ -233,27 +230,18 @@ def test_a_django_worker_keeps_to_queues_and_priorities_and_closes_connections()
         output_of(program)
 
 
-@pytest.mark.usefixtures("django_project")
-def test_a_django_worker_runs_only_declared_tasks(admin: Client) -> None:
-    bus = admin.bus("django", "test")
-    fields = {"args": [], "kwargs": {}, "queue_name": "default", "priority": 0, "run_after": None}
-    with django_worker():
-        paths = ("billing.tasks.undeclared", "stranger.task")
-        ids = [bus.submit_task("django-default", fields | {"path": it, "enqueued_at": "2020-01-02"}) for it in paths]
-        for id in ids:
-            assert "isn't a function with @task" in bus.wait_for_task(id, timeout=TIMEOUT).last_error
-    assert not Path("ran").exists()
+def test_a_django_worker_names_a_wrong_setting() -> None:
+    program = """
+        from prelude import *
+        import pytest
+        from django.core.management import CommandError, call_command
+        from django.core.exceptions import ImproperlyConfigured
+        from django.test import override_settings
 
-
-@pytest.mark.usefixtures("django_project")
-@pytest.mark.parametrize(
-    ("setting", "option", "error"),
-    [
-        ("", "--queue=emails", "--queue is 'emails'; it must be one of default, reports"),
-        ("OPTIONS['atempts'] = 1", "--queue=default", "has the unknown option 'atempts'"),
-    ],
-)
-def test_a_django_worker_names_a_wrong_setting(setting: str, option: str, error: str) -> None:
-    write({"shop/settings.py": Path("shop/settings.py").read_text() + setting})
-    done = subprocess.run([sys.executable, "manage.py", "quorate_worker", option], capture_output=True, check=False)
-    assert error in done.stderr.decode()
+        with pytest.raises(CommandError, match="--queue is 'emails'; it must be one of default, reports"):
+            call_command("quorate_worker", "--queue=emails")
+        wrong = {"default": {"BACKEND": "quorate.django.Backend", "OPTIONS": {"bus": "shop", "atempts": 1}}}
+        with override_settings(TASKS=wrong), pytest.raises(ImproperlyConfigured, match="unknown option 'atempts'"):
+            call_command("quorate_worker")
+    """
+    output_of(program)

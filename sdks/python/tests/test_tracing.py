@@ -8,9 +8,9 @@ from opentelemetry import baggage, context, trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from waiting import TIMEOUT, fails, running
+from waiting import TIMEOUT, fails, running, until
 
-from quorate import Client, Message, configure_tracing
+from quorate import Client, Message, TaskError, configure_tracing
 
 
 @pytest.fixture(autouse=True)
@@ -54,6 +54,31 @@ def test_a_handlers_span_is_a_child_of_the_producers(
     }
     assert (spans[0].attributes or {})["messaging.message.id"] == id
     assert [(span.attributes or {})["error.type"] for span in spans[3:]] == ["TOPIC_NOT_FOUND", "NO_REPLIER"]
+
+
+def test_the_spans_and_the_logs_of_a_task_name_it(
+    client: Client, exporter: InMemorySpanExporter, caplog: pytest.LogCaptureFixture
+) -> None:
+    configure_tracing(spans=True)
+    bus = client.bus("shop", "billing", attempts=2, retry=0)
+
+    @bus.task
+    def charge() -> None:
+        raise OSError("the bank is closed")
+
+    with bus:
+        task = charge.submit()
+        with pytest.raises(TaskError):
+            task.result(TIMEOUT)
+        until(lambda: "the last" in caplog.text)
+    spans = [(span.name, (span.attributes or {})["messaging.message.id"]) for span in exporter.get_finished_spans()]
+    assert sorted(spans) == [("process charge", task.id)] * 2 + [("send charge", task.id)]
+    # Error trackers such as Sentry report an error with its exception.
+    logged = [(record.levelname, record.message, record.exc_info[0]) for record in caplog.records if record.exc_info]
+    assert sorted(logged) == [
+        ("ERROR", f"handler of task charge failed: message {task.id}, attempt 2, the last", OSError),
+        ("WARNING", f"handler of task charge failed: message {task.id}, attempt 1", OSError),
+    ]
 
 
 def test_an_unsampled_context_and_baggage_reach_the_handler_on_request(client: Client, jobs: None) -> None:

@@ -231,7 +231,11 @@ def test_mistakes_in_a_task_are_refused(client: Client) -> None:
     def returns() -> Callable[[], int]:
         return int
 
-    for wrong, text in [(add, "one argument"), (takes, "can't be read"), (returns, "can't be read"), ("a", "name=")]:
+    def generates() -> Any:
+        yield
+
+    unreadable = [(takes, "can't be read"), (returns, "can't be read")]
+    for wrong, text in [(add, "one argument"), *unreadable, ("a", "name="), (generates, "must not use yield")]:
         with pytest.raises(TypeError, match=text):
             bus.task(wrong)
     with pytest.raises(TypeError, match="takes one argument, but got 0"):

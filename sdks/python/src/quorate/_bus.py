@@ -64,6 +64,8 @@ class AsyncBus:
         self._client, self._name, self._concurrency = client, name, concurrency
         self._handlers: dict[tuple[Kind, str], BusHandler] = {}
         self._middleware: list[Middleware] = []
+        # A framework's tasks share one name on the bus. This attribute then names each of them in logs and spans.
+        self._label_attribute = ""
         # By process id, because a forked child has none of its parent's threads.
         self._started: dict[int, dict[tuple[Kind, str], Handler]] = {}
 
@@ -206,7 +208,8 @@ class AsyncBus:
             attributes: For `BusCall.attributes`. The keys `task`, `event` and `quorate.*` are reserved.
             timeout: Replaces the client's.
         """
-        with call_span("send", f"{self._name}.tasks", name=name) as span:
+        label = attributes.get(self._label_attribute) if attributes and self._label_attribute else None
+        with call_span("send", f"{self._name}.tasks", name=label or name) as span:
             message = Message(
                 to_json(data),
                 attributes=attributes or {},

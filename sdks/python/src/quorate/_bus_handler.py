@@ -124,7 +124,16 @@ class BusHandler:
         self._resolve_types()
         bus, name = self._owner, f"{self._kind} {self.name}"
         function = self._await if inspect.iscoroutinefunction(self._function) else self._run
-        self._handler = Handler(bus._client._core, function, self._threads, name, self._prepare, self._encode, bus.stop)
+        self._handler = Handler(
+            bus._client._core,
+            function,
+            self._threads,
+            name,
+            self._prepare,
+            self._encode,
+            bus.stop,
+            bus._label_attribute,
+        )
         bus._bus.register(self._kind, self.name, {**self._options, "has_result": self._has_result}, self._handler.core)
         return self._handler
 

@@ -42,7 +42,7 @@ class Handler:
 
     `prepare` turns the core's argument into the destination and the attributes of a span, and the function's arguments.
     `encode` turns the function's result into what the core expects. `stop` ends the source of the calls, once their
-    event loop has ended.
+    event loop has ended. If a message has the attribute `label_attribute`, that names its task in logs and spans.
     """
 
     def __init__(
@@ -54,9 +54,10 @@ class Handler:
         prepare: Prepare,
         encode: Callable[[Any], object] | None = None,
         stop: Callable[[], None] = lambda: None,
+        label_attribute: str = "",
     ) -> None:
         self._function, self._name, self._prepare, self._encode = function, name, prepare, encode
-        self._stop = stop
+        self._stop, self._label_attribute = stop, label_attribute
         self._context = contextvars.copy_context()
         self._pid = os.getpid()
         self._lock = threading.Lock()
@@ -120,15 +121,18 @@ class Handler:
 
     async def _call(self, invocation: _core.Invocation) -> None:
         """In a thread, it ends in its first step, unless the function returns an awaitable, as a lambda may."""
+        label = None
         try:
             if (argument := invocation.start()) is None:
                 return
             destination, attributes, arguments = self._prepare(argument)
-            with process_span(destination, attributes, invocation):
+            label = attributes.get(self._label_attribute) if self._label_attribute else None
+            with process_span(destination, attributes, invocation, label):
                 result = self._function(*arguments)
                 if result is not None and inspect.isawaitable(result):
                     result = await self._on_loop(invocation, result)
-            invocation.succeed(self._encode(result) if self._encode else None)
+                output = self._encode(result) if self._encode else None
+            invocation.succeed(output)
         except BaseException as error:
             attempt = invocation.attempt()
             is_permanent = isinstance(error, PermanentError)
@@ -139,12 +143,12 @@ class Handler:
             if is_exit and threading.current_thread() is threading.main_thread():
                 raise
             if is_awaited or isinstance(error, Exception):
-                self._log_failure(error, attempt, is_awaited)
+                self._log_failure(f"task {label}" if label else self._name, error, attempt, is_awaited)
 
-    def _log_failure(self, error: BaseException, attempt: _core.Attempt | None, is_awaited: bool) -> None:
+    def _log_failure(self, name: str, error: BaseException, attempt: _core.Attempt | None, is_awaited: bool) -> None:
         """Logs the end of a message's attempts as an error, so that error trackers report it."""
         if attempt is None:
-            logger().warning("handler of %s failed", self._name, exc_info=error)
+            logger().warning("handler of %s failed", name, exc_info=error)
             return
         _, _, message_id, number, attempts_left = attempt
         # The core has already logged the failure of an attempt that it no longer awaits.
@@ -152,7 +156,7 @@ class Handler:
             text, log = "handler of %s failed: message %s, attempt %d, the last", logger().error
         else:
             text, log = "handler of %s failed: message %s, attempt %d", logger().warning
-        log(text, self._name, message_id, number, exc_info=error)
+        log(text, name, message_id, number, exc_info=error)
 
     async def _on_loop(self, invocation: _core.Invocation, result: Awaitable[object]) -> object:
         if not self._is_coroutine:

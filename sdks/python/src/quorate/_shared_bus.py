@@ -9,6 +9,8 @@ from ._bus import Bus
 from ._store import Store
 
 CLIENT_OPTIONS = ("servers", "key", "key_file", "tls", "timeout", "consumer_name")
+# The attribute with the name by which a framework knows a task.
+FUNCTION_ATTRIBUTE = "function"
 
 
 @dataclass(frozen=True)
@@ -32,6 +34,7 @@ def shared_bus(name: str, service: str, options: Mapping[str, Any]) -> SharedBus
     client = Client(**{option: value for option, value in options.items() if option in CLIENT_OPTIONS})
     bus_options = {option: value for option, value in options.items() if option not in CLIENT_OPTIONS}
     bus = client.bus(name, service, **bus_options)
+    bus._inner._label_attribute = FUNCTION_ATTRIBUTE
     # If two threads get here at once, later calls find the first one's. A lock could be inherited by a fork while held.
     _opened.append(opened := SharedBus(name, dict(options), client, bus, client.store(f"{name}.results")))
     return opened

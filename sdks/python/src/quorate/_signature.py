@@ -17,6 +17,8 @@ class Signature:
     """
 
     def __init__(self, function: Callable[..., object], kind: str) -> None:
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError(f"a handler must not use yield: calling {function!r:.80} wouldn't run its body")
         self._function = function
         try:
             # Annotations may name types that are imported only for type checkers.

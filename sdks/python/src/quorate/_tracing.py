@@ -86,7 +86,7 @@ def note_message_id(span: trace.Span | None, message_id: str) -> None:
 
 
 def process_span(
-    destination: str, attributes: Mapping[str, str], invocation: _core.Invocation
+    destination: str, attributes: Mapping[str, str], invocation: _core.Invocation, name: str | None
 ) -> AbstractContextManager[object]:
     """Enters the span and the baggage with which a message's handler runs."""
     has_span = settings.spans or "traceparent" in attributes
@@ -97,15 +97,17 @@ def process_span(
             stack.callback(context.detach, context.attach(W3CBaggagePropagator().extract(attributes)))
         if has_span:
             parent = TraceContextTextMapPropagator().extract(attributes, context.Context())
-            stack.enter_context(_current(_start_process(destination, parent, invocation.attempt())))
+            stack.enter_context(_current(_start_process(destination, parent, invocation.attempt(), name)))
         return stack.pop_all()
 
 
-def _start_process(destination: str, parent: context.Context, attempt: _core.Attempt | None) -> trace.Span:
+def _start_process(
+    destination: str, parent: context.Context, attempt: _core.Attempt | None, name: str | None
+) -> trace.Span:
     if attempt is None:
         return _start("process", destination, parent)
     subscription, label, message_id, number, _ = attempt
-    span = _start("process", destination, parent, label)
+    span = _start("process", destination, parent, name or label)
     note_message_id(span, message_id)
     span.set_attribute("messaging.destination.subscription.name", subscription)
     span.set_attribute("messaging.quorate.delivery_attempt", number)

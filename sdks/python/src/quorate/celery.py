@@ -18,8 +18,9 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from celery._state import _get_active_apps
 from celery.backends.base import KeyValueStoreBackend
-from celery.exceptions import ImproperlyConfigured
+from celery.exceptions import ImproperlyConfigured, QueueNotFound
 from kombu.exceptions import OperationalError
 from kombu.transport import virtual
 from kombu.utils import json as kombu_json
@@ -105,15 +106,35 @@ class _Channel(virtual.Channel):
         self._events = connection.events
         settings: Any = connection.client
         self._shared = _open(settings.hostname, settings.transport_options)
+        self._url, self._has_bindings = settings.hostname, False
         self._subscribers: dict[str, tuple[Subscriber, threading.Thread]] = {}
         # Running tasks still need the leases of a cancelled consumer.
         self._cancelled: list[tuple[Subscriber, threading.Thread]] = []
 
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **options: Any) -> Any:
-        if exchange and self.typeof(exchange).type == "fanout":
-            # Kombu would drop the message, so a revoked task would run all the same.
-            raise NotImplementedError("Quorate's transport has no broadcasts, which revoke, inspect and control need")
+        # Kombu would silently drop a broadcast, and a task that reaches no queue.
+        if exchange:
+            self._bind_queues()
+            if self.typeof(exchange).type == "fanout":
+                raise NotImplementedError(
+                    "Quorate's transport has no broadcasts, which revoke, inspect and control need"
+                )
+            if "task" in message["headers"] and not self._lookup(exchange, routing_key):
+                raise QueueNotFound(
+                    f"no queue in task_queues has the exchange {exchange!r} and the key {routing_key!r}"
+                )
         return super().basic_publish(message, exchange, routing_key, **options)
+
+    def _bind_queues(self) -> None:
+        """Each connection keeps its own bindings, so a sender doesn't know those that workers have declared."""
+        if self._has_bindings:
+            return
+        # `current_app` won't do, because only the thread that has created an application knows it.
+        for app in list(_get_active_apps()):
+            if (app.conf.broker_write_url or "").rstrip("/") == self._url.rstrip("/"):
+                for queue in list(app.amqp.queues.values()):
+                    queue.declare(channel=self)
+        self._has_bindings = True
 
     def _put(self, queue: str, message: dict[str, Any], **_: Any) -> None:
         # The broker holds a task until it is due, so that it doesn't take up a worker's prefetch count.

@@ -17,7 +17,7 @@ from .. import v1
 from .._errors import QuorateError
 from .._message_status import MessageStatus
 from .._payload import from_json
-from .._shared_bus import CLIENT_OPTIONS, SharedBus, shared_bus
+from .._shared_bus import CLIENT_OPTIONS, FUNCTION_ATTRIBUTE, SharedBus, shared_bus
 from ._record import Record, attempts_key, bus_task_name, declared_task
 
 _OPTIONS = ("bus", "attempts", "retry", "partitions", "result_retention", "shutdown_timeout", *CLIENT_OPTIONS)
@@ -73,7 +73,11 @@ class Backend(BaseTaskBackend):
 
         priority = bisect.bisect(_PRIORITY_STEPS, task.priority)
         id = self._shared.bus.submit_task(
-            bus_task_name(task.queue_name), record, priority=priority, delay=task.run_after
+            bus_task_name(task.queue_name),
+            record,
+            priority=priority,
+            delay=task.run_after,
+            attributes={FUNCTION_ATTRIBUTE: task.module_path},
         )
         result = record.as_result(self.alias, str(id), TaskResultStatus.READY)
         task_enqueued.send(type(self), task_result=result)
