@@ -11,9 +11,10 @@
 //! | module | what it does |
 //! |---|---|
 //! | `node` | starts and stops a broker, lists its tasks, and serves other nodes |
-//! | `features` | one folder for each feature, in the order of the next six rows |
+//! | `features` | one folder for each feature, in the order of the next seven rows |
 //! | `features::{blobs, diagnostics, schemas}` | |
 //! | `features::{backup, catalog, kafka, kv, sagas}` | |
+//! | `features::bus` | |
 //! | `features::{retention, streams, subscriptions}` | |
 //! | `features::topics` | |
 //! | `features::{erasure, messages, rewrites}` | |
@@ -24,6 +25,7 @@
 //! | `session` | `Session`, `Broker`, the table of permissions; a client's publishing, reading and consuming |
 //! | `features::{diagnostics::engine, kafka::engine, push::engine, requests::engine}` | state that `Broker` holds |
 //! | `features::{sagas::engine, schedules::engine, transactions::engine}` | state that `Broker` holds |
+//! | `features::bus::engine` | the names of a bus's topics and subscriptions |
 //! | `delivery` | attaches consumers to leaders, at this node or at others |
 //! | `delivery::dispatch` | delivers a subscription's messages at a partition's leader |
 //! | `delivery::owed` | finds the messages that a subscription still owes |

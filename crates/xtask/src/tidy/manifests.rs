@@ -80,7 +80,10 @@ const ARROWS: [(&str, &[&str]); 28] = [
             "quorate-storage",
         ],
     ),
-    ("quorate-benches", &["quorate-client", "quorate-server", "quorate-model", "quorate-consensus", "quorate-storage"]),
+    (
+        "quorate-benches",
+        &["quorate-client", "quorate-server", "quorate-model", "quorate-consensus", "quorate-storage", "quorate-proto"],
+    ),
     ("quorate-peers", &["quorate-benches", "quorate-client"]),
     ("quorate-kafka-fuzz", &["quorate-kafka-wire"]),
     ("quorate-model-fuzz", &["quorate-model"]),

@@ -52,7 +52,8 @@ impl Drop for Lease {
     }
 }
 
-/// The arguments of Python's `AsyncDelivery`: the message, its attempt, the attempts left, its last error and its lease.
+/// The arguments of Python's `AsyncDelivery`: the message, its attempt, the attempts left, its last error and its
+/// lease.
 pub(crate) type Delivered = (Received, u32, Option<u32>, String, Arriving);
 
 /// A delivery on its way to Python. If it doesn't get there, it costs no attempt.
