@@ -61,12 +61,13 @@ func (w *prefetchWindow) tick(unfinished time.Duration) {
 	w.finished, w.busy = 0, 0
 }
 
-// share returns one stream's part of the window. By default it fills all slots, because the others may be empty.
-func (w *prefetchWindow) share(streams int) int {
+// share returns one stream's part of the window. By default it fills all slots, because the other streams may be empty.
+// The deliveries that wait for a busy key fill none.
+func (w *prefetchWindow) share(streams, waiting int) int {
 	if w.isFixed {
 		return max(w.size/streams, 1)
 	}
-	return max(w.size/streams, w.concurrency)
+	return max(w.size/streams, min(w.concurrency+waiting, w.size))
 }
 
 // fitCredit changes the credit that is about to be returned, so that the stream's total approaches its share.
@@ -88,7 +89,7 @@ func (k *consumer) shrinkPrefetch(now time.Time) {
 		return
 	}
 	streams := k.assignment.streamCount()
-	k.prefetched = k.releaseFrom(k.prefetched, k.window.share(streams)*streams)
+	k.prefetched = k.releaseFrom(k.prefetched, k.window.share(streams, k.waiting)*streams)
 	for key, queue := range k.busyKeys {
 		excess := max(k.waiting-k.window.size/2, 0)
 		k.busyKeys[key] = k.releaseFrom(queue, max(len(queue)-excess, 1))

@@ -31,6 +31,15 @@ func TestThePrefetchWindowFollowsTheHandlersSpeed(t *testing.T) {
 	}
 }
 
+func TestABusyKeyLeavesItsStreamCreditForTheIdleHandlers(t *testing.T) {
+	settings, _ := handlerSettingsWith([]HandlerOption{WithConcurrency(8)})
+	w := newPrefetchWindow(settings)
+	// One of three streams has a running handler and nine more messages of its key, which is all of its credit.
+	if got := [2]int{w.share(3, 0), w.share(3, 9)}; got != [2]int{10, 10 + 7} {
+		t.Errorf("got the shares %v", got)
+	}
+}
+
 func TestDeliveriesThatWaitedInTheSocketOfAFrozenProcessDoNotStart(t *testing.T) {
 	s, now := newSubscribeStream(), time.Now()
 	k := &consumer{ackDeadline: time.Hour, awakeAt: now.Add(-2 * time.Hour)}

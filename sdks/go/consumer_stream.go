@@ -86,7 +86,7 @@ func newSubscribeStream() *subscribeStream {
 func (k *consumer) serve(ctx context.Context, assigned *assignedStream) *Error {
 	s := newSubscribeStream()
 	k.mu.Lock()
-	s.granted = k.window.share(k.assignment.streamCount())
+	s.granted = k.window.share(k.assignment.streamCount(), k.waiting)
 	s.send(&pb.SubscribeRequest{Request: &pb.SubscribeRequest_Open_{Open: &pb.SubscribeRequest_Open{
 		Subscription:    k.subscription,
 		Partitions:      assigned.partitions,
@@ -159,7 +159,7 @@ func (k *consumer) write(ctx context.Context, s *subscribeStream, stream pb.Subs
 		s.isOpen = s.isOpen && ctx.Err() == nil
 		requests, credit := s.requests, s.credit
 		isOpen, s.requests, s.credit = s.isOpen, nil, &pb.Credit{}
-		s.fitCredit(credit, k.window.share(k.assignment.streamCount()))
+		s.fitCredit(credit, k.window.share(k.assignment.streamCount(), k.waiting))
 		if k.isStopping || !isOpen {
 			credit.Messages, credit.Bytes = 0, 0
 		}
