@@ -47,6 +47,8 @@ func (k *consumer) keepLeases() {
 			for _, l := range k.prefetched {
 				l.isLost = true
 			}
+		} else {
+			k.releaseLost()
 		}
 		for _, s := range k.streams {
 			k.extend(s, now)
@@ -57,6 +59,18 @@ func (k *consumer) keepLeases() {
 		k.dispatch() // An isolation may have timed out.
 		k.mu.Unlock()
 	}
+}
+
+// releaseLost frees the credit of prefetched deliveries whose leases have ended. Otherwise they could fill the window,
+// and keep out the redelivery that a running handler should adopt. A recalled delivery keeps its credit.
+func (k *consumer) releaseLost() {
+	k.prefetched = slices.DeleteFunc(k.prefetched, func(l *lease) bool {
+		isExpired := l.isLost && l.nack == nil
+		if isExpired {
+			k.release(l)
+		}
+		return isExpired
+	})
 }
 
 // noticeFreeze records a time in which the process didn't run. The deliveries that it now finds in its sockets may be
