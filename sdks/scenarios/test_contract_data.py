@@ -44,6 +44,8 @@ def test_a_running_worker_repeats_no_finished_task_after_a_deletion(case: Case) 
     server.until(lambda: first in server.lines and unfinished_tasks(case) == 0)
     case.client.subscriptions.delete(f"{case.name}.task.job")
     second = submit(case, caller, "b")
+    # Only the worker creates the subscription again.
+    server.until(lambda: second in server.lines)
     assert finished_tasks(case, server) == [first, second]
 
 
