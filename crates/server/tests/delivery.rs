@@ -185,6 +185,35 @@ async fn leader_failures_redeliver_exactly_the_unacknowledged_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_ack_in_a_separate_call_does_not_overtake_the_ack_of_an_earlier_message_of_its_key() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "carts", 1).await;
+    let subscription =
+        v1::Subscription { name: "view".to_owned(), topic: "carts".to_owned(), ordered: true, ..Default::default() };
+    let request = v1::CreateSubscriptionRequest { subscription: Some(subscription), ..Default::default() };
+    nodes::subscriptions(&address).await.create_subscription(request).await.unwrap();
+    let keyed = |data| v1::Message { ordering_key: "cart".to_owned(), ..nodes::message(data) };
+    let messages = ["add", "remove"].map(keyed).into();
+    let request = v1::PublishRequest { topic: "carts".to_owned(), partition: Some(0), messages };
+    nodes::publisher(&address).await.publish(request).await.unwrap();
+
+    // The ack of "add" is lost on its way, and then the stream ends.
+    let mut worker = Stream::open_prefetching(&address, "view", 10).await;
+    let first = worker.at_least(2).await;
+    assert_eq!(acknowledge(&address, "view", ids(&first[1..])).await, [v1::Outcome::Unknown]);
+    worker.close().await;
+
+    let mut worker = Stream::open_prefetching(&address, "view", 10).await;
+    let again = worker.at_least(2).await;
+    assert_eq!(texts(&again), texts(&first));
+    let swapped = ids(&again).into_iter().rev().collect();
+    assert_eq!(acknowledge(&address, "view", swapped).await, [v1::Outcome::Done; 2]);
+    worker.close().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn nacked_messages_are_redelivered_with_attempt_count_and_reason() {
     let cluster = Cluster::start(1).await;
     let address = cluster.place(1).client;

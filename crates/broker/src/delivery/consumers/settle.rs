@@ -1,11 +1,13 @@
 //! Routes acks, nacks and extensions to the actors of their partitions, and returns the results.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use quorate_model::{AckId, Executed, SubscriptionInfo};
 use quorate_proto::{internal as wire, v1};
 use tokio::sync::mpsc;
+use tokio::time::sleep;
 
 use super::remote_leader::RemoteLeader;
 use crate::delivery::dispatch::{
@@ -18,6 +20,9 @@ use crate::platform::limits::PEER_CALLS_AT_ONCE;
 use crate::platform::partition::Partition;
 use crate::routing::cluster::Leader;
 use crate::routing::router::{NextHop, Routing};
+
+/// The pauses before a deferred ack is repeated. They add up to about a second.
+const DEFERRED_ACK_PAUSES_MS: [u64; 6] = [1, 4, 16, 64, 256, 640];
 
 /// Sends the action to the local actor, which answers on the session's stream. Returns false if this node doesn't lead
 /// the partition, or the actor has ended.
@@ -55,7 +60,11 @@ pub(crate) async fn settle_at_leaders(
             match dispatch.cluster.partition(id.topic, id.index).await {
                 Ok(partition) => {
                     let asked = ask(dispatch, subscription, &partition, ack_action, &deliveries, deadline).await;
-                    asked.unwrap_or_else(|_| all(AckOutcome::Unknown).collect())
+                    let mut results = asked.unwrap_or_else(|_| all(AckOutcome::Unknown).collect());
+                    if matches!(ack_action, AckAction::Ack) && results.iter().any(is_deferred) {
+                        Box::pin(resolve_deferred(dispatch, subscription, &partition, &mut results, deadline)).await;
+                    }
+                    results
                 }
                 Err(_) => all(AckOutcome::Invalid).collect(),
             }
@@ -63,6 +72,40 @@ pub(crate) async fn settle_at_leaders(
         .buffer_unordered(PEER_CALLS_AT_ONCE)
         .concat()
         .await
+}
+
+fn is_deferred(result: &AckResult) -> bool {
+    result.outcome == AckOutcome::Deferred
+}
+
+/// Repeats the acks that wait for earlier messages of their ordering keys, to learn their outcomes. An ack that still
+/// waits in the end gets [`AckOutcome::Unknown`].
+///
+/// The leader doesn't hold back its answer instead, because the earlier ack may be queued behind this call.
+async fn resolve_deferred(
+    dispatch: &Dispatch,
+    subscription: &SubscriptionInfo,
+    partition: &Partition,
+    results: &mut Vec<AckResult>,
+    deadline: Deadline,
+) {
+    for pause_ms in DEFERRED_ACK_PAUSES_MS {
+        let deferred: Vec<AckId> =
+            results.iter().filter(|result| is_deferred(result)).map(|result| result.delivery).collect();
+        if deferred.is_empty() || deadline.limit(sleep(Duration::from_millis(pause_ms))).await.is_err() {
+            break;
+        }
+        let Ok(repeated) = ask(dispatch, subscription, partition, &AckAction::Ack, &deferred, deadline).await else {
+            break;
+        };
+        results.retain(|result| !is_deferred(result));
+        results.extend(repeated.into_iter().map(|result| match result.outcome {
+            // The deferred ack has taken effect together with the earlier one.
+            AckOutcome::AlreadySettled => AckResult { outcome: AckOutcome::Done, ..result },
+            _ => result,
+        }));
+    }
+    results.iter_mut().filter(|result| is_deferred(result)).for_each(|result| result.outcome = AckOutcome::Unknown);
 }
 
 /// Applies the action to deliveries of one partition, at its leader on this node or on another.

@@ -50,7 +50,7 @@ pub enum AckOutcome {
     Invalid,
     /// The action may or may not have taken effect. Repeating it is safe.
     Unknown,
-    /// The ack was refused, because earlier messages of its ordering key aren't acknowledged.
+    /// The ack takes effect once the earlier messages of its ordering key are acknowledged.
     Deferred,
 }
 

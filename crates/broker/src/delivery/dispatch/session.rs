@@ -106,6 +106,11 @@ impl PendingAck {
         Self { delivery, action, answers: Some(answers) }
     }
 
+    /// Whether the action comes straight from a subscriber's stream, and so in the order in which it was sent.
+    pub(crate) fn is_from_local_stream(&self) -> bool {
+        matches!(self.answers, Some(AckSink::Session(_)))
+    }
+
     pub(crate) fn answer(mut self, outcome: AckOutcome) {
         self.send_result(outcome);
     }

@@ -135,10 +135,13 @@ impl DispatchLoop {
         }
 
         let AckId { position, term, .. } = delivery;
-        let waiter = self.next_waiter();
-        self.waiters.insert(waiter, pending);
         let lease: Option<LeaseId> =
             Some(delivery.lease).filter(|it| term == self.term || self.dispatcher.is_transferred(*it));
+        // Forwarded and unary acks travel in separate calls, so the ack of a key's earlier message may yet be lost.
+        let may_overtake =
+            !pending.is_from_local_stream() && lease.is_some_and(|lease| self.dispatcher.holds(lease, position));
+        let waiter = self.next_waiter();
+        self.waiters.insert(waiter, pending);
         if let (AckAction::Ack | AckAction::AckInOrder, Some(lease)) = (ack_action, lease)
             && let Some(latency) = self.dispatcher.time_ack(lease, now_ms)
         {
@@ -146,8 +149,8 @@ impl DispatchLoop {
         }
 
         match ack_action {
-            AckAction::Ack => self.dispatcher.acknowledge(lease, position, waiter),
-            AckAction::AckInOrder => {
+            AckAction::Ack if !may_overtake => self.dispatcher.acknowledge(lease, position, waiter),
+            AckAction::Ack | AckAction::AckInOrder => {
                 if !self.dispatcher.acknowledge_in_order(lease, position, waiter)
                     && let Some(pending) = self.waiters.remove(&waiter)
                 {
