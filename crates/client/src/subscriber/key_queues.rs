@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::future::Either;
 use tokio::sync::mpsc;
@@ -67,6 +68,7 @@ impl KeyQueues {
                 Either::Right(Some(Err(error))) => return Some(Err(error)),
                 Either::Right(None) => return None,
             };
+            subscriber.running.waiting_for_keys.store(self.count, Ordering::Relaxed);
             if let Some(delivery) = delivery {
                 let batch = delivery.batch.as_ref().map(|batch| (*batch.key_id, self.finished.0.clone()));
                 return Some(Ok((delivery, KeyGuard(batch))));

@@ -38,6 +38,8 @@ pub(super) struct Running {
     pub(super) batch_size: AtomicUsize,
     /// The present size of the default prefetch window.
     pub(super) window: AtomicUsize,
+    /// The number of deliveries that wait for a running handler of their ordering key.
+    pub(super) waiting_for_keys: AtomicUsize,
     /// See `SubscriberBuilder::spare_slots`.
     pub(super) spare_slots: AtomicUsize,
     /// Notified when a run has ended, or has given up its slot.

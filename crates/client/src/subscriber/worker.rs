@@ -69,6 +69,8 @@ pub(super) struct Worker {
     by_ack_id: FxHashMap<DeliveryId, DeliveryNumber>,
     batches: Batches,
     next_number: DeliveryNumber,
+    /// Follows the last released delivery. A revoked one leaves the application's queue without being taken.
+    released_upto: DeliveryNumber,
     /// The handle that each delivery gets. It also tracks which deliveries the application has taken.
     control: SubscriberControl,
     paused: bool,
@@ -117,6 +119,7 @@ impl Worker {
             by_ack_id: FxHashMap::default(),
             batches: Batches::default(),
             next_number: DeliveryNumber::default(),
+            released_upto: DeliveryNumber::default(),
             control,
             paused: false,
             is_stalled: false,

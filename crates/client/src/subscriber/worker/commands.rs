@@ -98,6 +98,7 @@ impl Worker {
                 self.send_ack_or_nack(number, Some(nack), Some(answer));
             }
             SubscriberCommand::Release { number, answer } => {
+                self.released_upto = self.released_upto.max(number.next());
                 // Pausing may already have returned this delivery.
                 if self.in_flight.get(&number).is_none_or(|entry| entry.sent_action.is_none()) {
                     let nack = pb::Nack { untouched: true, ..pb::Nack::default() };

@@ -25,14 +25,16 @@ impl Worker {
             let concurrency = saturated(running.concurrency.load(Ordering::Relaxed));
             let window = self.pace.window(concurrency.saturating_mul(MESSAGES_PER_HANDLER));
             running.window.store(window as usize, Ordering::Relaxed);
-            // All the work may be on one stream, which must then keep every handler busy.
-            return (window / streams).max(concurrency);
+            // All the work may be on one stream, which must then keep every handler busy, also beside a busy key.
+            let waiting = saturated(running.waiting_for_keys.load(Ordering::Relaxed));
+            return (window / streams).max(concurrency.saturating_add(waiting).min(window));
         }
 
         let batch_size = saturated(running.batch_size.load(Ordering::Relaxed)).max(1);
         let window = self.pace.window(batch_size.saturating_mul(MESSAGES_PER_HANDLER).min(WINDOW_MAX));
         // An application may collect many messages before it settles any. Those must not use up the window.
-        let held = self.pace.unfinished.saturating_sub(saturated(self.next_number.0.saturating_sub(taken.0)));
+        let prefetched = self.next_number.0.saturating_sub(taken.max(self.released_upto).0);
+        let held = self.pace.unfinished.saturating_sub(saturated(prefetched));
         (window / streams).max(1).saturating_add(held).min(WINDOW_MAX / streams).max(1)
     }
 
