@@ -294,3 +294,18 @@ fn a_stopped_schedule_can_be_taken_over_only_by_a_caller_who_may_read_its_messag
     }
     browser.assert_intact();
 }
+
+#[test]
+fn a_member_is_offered_the_actions_of_a_schedule_only_if_it_belongs_to_the_bus() {
+    let cluster = Cluster::start_with(1, &["--secure"]);
+    cluster.line("topic create shop.tasks --queue").ok();
+    for name in ["shop.schedule.yearly", "shop.other"] {
+        cluster.line(&format!("schedule create {name} --topic shop.tasks --task report --cron @yearly")).ok();
+    }
+    let browser = open_as(&cluster, "service", "member", "shop.*", "schedules/shop.schedule.yearly");
+    browser.wait_for_buttons("main .actions", &["Pause", "Run now", "Edit", "Delete"]);
+    browser.visit("schedules/shop.other");
+    browser.wait_for("Ownerkey:admin");
+    browser.wait_for_buttons("main .actions", &[]);
+    browser.assert_intact();
+}

@@ -9,7 +9,7 @@ import { Notice } from "../ui/parts.js";
 import { redrivable, redriveAll } from "./dead-letters.js";
 import { deleteGroup } from "./group-forms.js";
 import { drain } from "./node-forms.js";
-import { mayPut, pauseOrResumeSchedule, takeOverSchedule } from "./schedule-forms.js";
+import { canOnSchedule, mayPut, pauseOrResumeSchedule, takeOverSchedule } from "./schedule-forms.js";
 import { attachSchema, detachSchema } from "./schema-forms.js";
 import { createSubscription, deleteSubscription, editSubscription, pauseOrResume } from "./subscription-forms.js";
 import { cancelMessage, mayCancel } from "./subscription-messages.js";
@@ -131,7 +131,7 @@ function scheduleRemedies(finding) {
   return [
     [advises(finding, /schedule update/) && mayPut(name, topic), "Take over", () => takeOverSchedule(name)],
     [
-      finding.kind === "schedule_failing" && can("subscriptions.update", name),
+      finding.kind === "schedule_failing" && canOnSchedule("subscriptions.update", name, topic),
       "Pause schedule",
       () => pauseOrResumeSchedule(name, false),
     ],

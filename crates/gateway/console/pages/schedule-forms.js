@@ -46,11 +46,23 @@ function fieldOf(error) {
 }
 
 /**
+ * Whether the caller has a permission on a schedule. For one that submits a task of a bus, `buses.join` is enough.
+ * @param {string} permission
+ * @param {string} name
+ * @param {string} topic
+ */
+export function canOnSchedule(permission, name, topic) {
+  const isOfBus = topic.endsWith(".tasks") && name.startsWith(topic.replace(/tasks$/, "schedule."));
+  return can(isOfBus ? "buses.join" : permission, name);
+}
+
+/**
  * Whether the caller may replace a schedule's definition.
  * @param {string} name
  * @param {string} topic
  */
-export const mayPut = (name, topic) => can("subscriptions.create", name) && can("topics.publish", topic);
+export const mayPut = (name, topic) =>
+  canOnSchedule("subscriptions.create", name, topic) && can("topics.publish", topic);
 
 /**
  * The coming occurrences, also in the schedule's time zone where its clock differs from the browser's.

@@ -11,8 +11,8 @@ import { Action } from "../ui/dialog.js";
 import { Card, ErrorBox, Facts, Header, Loading, Tiles, code, link } from "../ui/parts.js";
 import { usePolled } from "../ui/polling.js";
 import {
-  MISSED_POLICIES, NextTimes, Warnings, deleteSchedule, editSchedule, mayPut, pauseOrResumeSchedule, runSchedule,
-  takeOverSchedule,
+  MISSED_POLICIES, NextTimes, Warnings, canOnSchedule, deleteSchedule, editSchedule, mayPut, pauseOrResumeSchedule,
+  runSchedule, takeOverSchedule,
 } from "./schedule-forms.js";
 import { LastRun } from "./schedule-last-run.js";
 import { lastOf, statusBadge, timingOf } from "./schedules.js";
@@ -48,7 +48,7 @@ function Settings({ schedule }) {
     ${!owner && message && identity.mode === "ACCESS_MODE_CLOSED" && mayPut(name, topic) &&
       html`<${Action} form=${() => takeOverSchedule(name)}>Take over<//>`}
     ${message && mayPut(name, topic) && html`<${Action} form=${() => editSchedule(schedule)}>Edit<//>`}
-    ${(can("subscriptions.delete", name) || can("topics.delete", topic)) &&
+    ${(canOnSchedule("subscriptions.delete", name, topic) || can("topics.delete", topic)) &&
       html`<${Action} style="danger" form=${() => deleteSchedule(name)}>Delete<//>`}`;
   return html`<${Card} title="Settings" actions=${actions}><${Facts} rows=${rows} /><//>`;
 }
@@ -82,7 +82,7 @@ export function SchedulePage({ name }) {
       <${Header} title=${name} parent=${parent} />
       ${error ? html`<${ErrorBox} error=${error} />` : html`<${Loading} />`}`;
   const { topic, paused, status, next_times: times } = schedule;
-  const mayUpdate = can("subscriptions.update", name);
+  const mayUpdate = canOnSchedule("subscriptions.update", name, topic);
   const tiles = [
     ["Published", count(status?.published_total), status?.last_planned_time && ["last for ", lastOf(schedule)]],
     ["Missed", count(status?.missed_total), "left out after downtime"],

@@ -96,7 +96,7 @@ function ScheduleList({ topic }) {
 /** @param {{topic: import("../state/resources.js").Topic}} props */
 export function TopicSchedules({ topic: { name } }) {
   const actions =
-    canAny("subscriptions.create") &&
+    canAny(name.endsWith(".tasks") ? "buses.join" : "subscriptions.create") &&
     can("topics.publish", name) &&
     html`<${Action} form=${() => createSchedule(name)}>Create schedule<//>`;
   return html`<${Card} title="Schedules" actions=${actions}><${ScheduleList} topic=${name} /><//>`;
@@ -109,7 +109,7 @@ export function SchedulesPage() {
     if (name) navigate("schedules", name);
   };
   return html`
-    <${Header} title="Schedules">${canAny("subscriptions.create") && canAny("topics.publish") &&
+    <${Header} title="Schedules">${canAny("buses.join") && canAny("topics.publish") &&
       html`<${Action} style="primary" form=${() => createSchedule("")}>Create schedule<//>`}<//>
     <${Card}>
       <form class="toolbar" onSubmit=${onSubmit}>
