@@ -74,6 +74,16 @@ fn wrong_kv_input_is_refused_and_no_deletion_can_bring_back_a_keys_older_value()
 }
 
 #[test]
+fn changing_the_retention_of_a_store_reports_no_kafka_setting() {
+    let cluster = Cluster::start(1);
+    cluster.line("kv create cache").ok();
+    let report = cluster.line("topic update cache --retention 1h --yes").ok().text();
+    assert_eq!(Vec::from_iter(report.lines().skip(1)), ["  retention: forever -> 1h"]);
+    let report = cluster.line("topic update cache --kafka-setting segment.bytes=33554432").ok().text();
+    assert!(report.contains("kafka_settings: "), "{report}");
+}
+
+#[test]
 fn a_watch_follows_a_failover_without_a_loss_or_a_repetition() {
     let cluster = Cluster::start(3);
     cluster.line("kv create s").ok();

@@ -222,7 +222,9 @@ impl Update {
         report(&topic, "changed", output)?;
         let shown = |value: String| if value.is_empty() { "none".to_owned() } else { value };
         let changes = settings::texts(&old).into_iter().zip(settings::texts(&topic));
-        let mut changes = changes.filter(|(old, new)| old != new && !output.is_json());
+        // Some options are stored as Kafka's settings too, and would otherwise be reported twice.
+        let is_shown = |name: &str| name != "kafka_settings" || !self.settings.kafka_settings.is_empty();
+        let mut changes = changes.filter(|(old, new)| old != new && is_shown(old.0) && !output.is_json());
         changes
             .try_for_each(|((name, old), (_, new))| print_line(&format!("  {name}: {} -> {}", shown(old), shown(new))))
     }
