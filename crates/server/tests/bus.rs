@@ -9,7 +9,6 @@ use quorate_proto::v1::bus_service_client::BusServiceClient;
 use quorate_proto::v1::key_value_service_client::KeyValueServiceClient;
 use quorate_proto::v1::message_service_client::MessageServiceClient;
 use quorate_proto::v1::retry_policy::{Backoff, Fixed};
-use quorate_proto::v1::schedule_service_client::ScheduleServiceClient;
 use quorate_proto::v1::{self, BusUse};
 use tonic::Status;
 
@@ -82,27 +81,6 @@ impl Service {
     async fn delete_subscription(&self, name: &str) -> Result<(), Status> {
         let request = v1::DeleteSubscriptionRequest { name: name.to_owned(), force: true, ..Default::default() };
         nodes::subscriptions(&self.address).await.delete_subscription(with_key(&self.key, request)).await.map(drop)
-    }
-
-    async fn put_schedule(&self, name: &str) -> v1::Schedule {
-        let task =
-            v1::Message { attributes: [("task".to_owned(), "charge".to_owned())].into(), ..nodes::message("{}") };
-        let schedule = v1::Schedule {
-            name: name.to_owned(),
-            topic: "shop.tasks".to_owned(),
-            cron: "@daily".to_owned(),
-            message: Some(task),
-            ..Default::default()
-        };
-        let request = with_key(&self.key, v1::PutScheduleRequest { schedule: Some(schedule), ..Default::default() });
-        let mut schedules = ScheduleServiceClient::new(nodes::channel(&self.address).await);
-        schedules.put_schedule(request).await.unwrap().into_inner().schedule.unwrap()
-    }
-
-    async fn is_running(&self, schedule: &str) -> bool {
-        let request = with_key(&self.key, v1::GetScheduleRequest { name: schedule.to_owned() });
-        let found = ScheduleServiceClient::new(nodes::channel(&self.address).await).get_schedule(request).await;
-        !found.unwrap().into_inner().schedule.unwrap().next_times.is_empty()
     }
 
     async fn revoke(&self, caller: &str, role: &str) {
@@ -285,29 +263,5 @@ async fn a_second_team_gets_its_own_dead_letters_and_stops_when_it_may_no_longer
 
     admin.revoke("key:analytics", "reader").await;
     assert!(admin.subscription(&name).await.stopped.contains("lacks topics.read"));
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_schedule_of_a_bus_runs_for_as_long_as_a_member_could_put_it() {
-    let cluster = Cluster::start(1).await;
-    let admin = Service::administrator(&cluster).await;
-    admin.join(charge(0)).await.unwrap();
-    let first = admin.enrol("first", &[["member", "shop.*"]]).await;
-    let second = admin.enrol("second", &[["member", "shop.*"]]).await;
-    let team = admin.enrol("team", &[["owner", "shop.*"]]).await;
-    admin.enrol("analytics", &[["member", "shop.analytics.*"], ["publisher", "shop.tasks"]]).await;
-    admin.enrol("mute", &[["member", "shop.schedule.*"]]).await;
-    first.put_schedule("shop.schedule.nightly").await;
-    team.put_schedule("shop.own").await;
-
-    admin.revoke("key:first", "member").await;
-    admin.revoke("key:team", "owner").await;
-    assert!(admin.is_running("shop.schedule.nightly").await);
-    assert!(!admin.is_running("shop.own").await);
-    assert_eq!(second.put_schedule("shop.schedule.nightly").await.owner, "key:second");
-
-    admin.revoke("key:second", "member").await;
-    assert!(!admin.is_running("shop.schedule.nightly").await);
     cluster.stop().await;
 }

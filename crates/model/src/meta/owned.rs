@@ -177,7 +177,7 @@ impl ClusterMap {
             owned_uses: usize::from(schedule.owner.is_some()),
             lacks_owner: schedule.owner.is_none(),
             is_paused: schedule.is_paused,
-            is_stopped: self.schedule_revoked(name, schedule).is_some(),
+            is_stopped: self.schedule_revoked(schedule).is_some(),
         }
     }
 }

@@ -13,8 +13,7 @@ pub(super) use self::periods::PeriodsBySchedule;
 use super::caller_limits::SharedLimit;
 use super::maps::{Measure, MeasuredMap};
 use super::{ClusterMap, MetaMachine, MetaRejected, MetaReply, Owner, Revoked};
-use crate::access::{AccessMode, Caller, Grant, Permission, Role};
-use crate::bus::bus_of_schedule;
+use crate::access::{AccessMode, Caller, Permission};
 use crate::ids::TopicId;
 use crate::names::ScheduleName;
 use crate::reason::Reason;
@@ -281,21 +280,8 @@ impl ClusterMap {
         self.schedules().changes_since(old)
     }
 
-    /// The lost permission that stops a schedule. The members of a bus share its schedules, so such a schedule runs for
-    /// as long as any member could put it.
-    pub fn schedule_revoked(&self, name: &ScheduleName, schedule: &Schedule) -> Option<Revoked> {
-        let revoked = self.schedule_owner_revoked(schedule)?;
-        let topic = revoked.topic.as_str();
-        let is_membership = |grant: &Grant| grant.role == Role::Member && grant.pattern.matches(name.as_str());
-        let is_kept = bus_of_schedule(name.as_str(), topic).is_some()
-            && self.access.grants.iter().any(|(caller, grants)| {
-                grants.iter().any(is_membership) && self.access.allows(caller, revoked.permission, topic).is_some()
-            });
-        (!is_kept).then_some(revoked)
-    }
-
-    /// The permission that a schedule's owner has lost.
-    fn schedule_owner_revoked(&self, schedule: &Schedule) -> Option<Revoked> {
+    /// The lost permission that stops a schedule.
+    pub fn schedule_revoked(&self, schedule: &Schedule) -> Option<Revoked> {
         let owner = schedule.owner.as_ref().filter(|_| self.access.mode == AccessMode::Closed)?;
         let topic = &self.topic_by_id(schedule.definition.topic)?.name;
         let permission = Permission::TopicsPublish;
@@ -307,7 +293,7 @@ impl ClusterMap {
     /// partition, and stays paused if it is.
     pub fn replaced_schedule(&self, name: &ScheduleName, new: Schedule) -> Result<Schedule, ScheduleRejected> {
         match self.schedules().get(name) {
-            Some(old) => old.replaced_by(name, new, self.schedule_owner_revoked(old).is_some()),
+            Some(old) => old.replaced_by(name, new, self.schedule_revoked(old).is_some()),
             None => Ok(new),
         }
     }
@@ -318,11 +304,9 @@ impl ClusterMap {
     /// A schedule that is still being imported stays as it is. Its owner belongs to the source, and the importing
     /// command compares the schedule with the source's.
     pub(super) fn schedules_for_export(&self) -> Schedules {
-        let is_stopped = |name: &ScheduleName, schedule: &Schedule| {
-            !self.is_importing(schedule.definition.topic) && self.schedule_revoked(name, schedule).is_some()
-        };
+        let is_stopped = |it: &Schedule| !self.is_importing(it.definition.topic) && self.schedule_revoked(it).is_some();
         let mut all = self.schedules().clone();
-        for (name, stopped) in self.schedules().iter().filter(|(name, schedule)| is_stopped(name, schedule)) {
+        for (name, stopped) in self.schedules().iter().filter(|(_, it)| is_stopped(it)) {
             let paused = Schedule { is_paused: true, ..Schedule::clone(stopped) };
             all.insert(name.clone(), Arc::new(paused));
         }

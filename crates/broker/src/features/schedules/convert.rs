@@ -134,7 +134,7 @@ impl Session {
         mut status: Option<v1::ScheduleStatus>,
     ) -> v1::Schedule {
         let Definition { topic, timing, missed, message } = &schedule.definition;
-        let revoked = map.schedule_revoked(name, schedule);
+        let revoked = map.schedule_revoked(schedule);
         let is_running = !schedule.is_paused && !map.is_importing(*topic) && revoked.is_none();
         let topic = map.topic_by_id(*topic).map(|it| it.name.to_string()).unwrap_or_default();
         let may_read =

@@ -47,7 +47,7 @@ impl Session {
         let mut failed = self.schedule_statuses(map, Vec::new(), deadline).await;
         let running = map.schedules().iter().filter(|(_, it)| !it.is_paused && !map.is_importing(it.definition.topic));
         let facts = running.filter_map(|(name, schedule)| {
-            let revoked = map.schedule_revoked(name, schedule).map(|it| it.to_string());
+            let revoked = map.schedule_revoked(schedule).map(|it| it.to_string());
             let is_stopped = revoked.is_some();
             let problem =
                 revoked.or_else(|| Some(failed.remove(name.as_str())?.problem)).filter(|it| !it.is_empty())?;

@@ -190,7 +190,7 @@ impl Step<'_> {
     /// Adds the due occurrences of a schedule, and returns the time of its next visit.
     async fn add(&mut self, pending: &Pending) -> Result<u64, ApiError> {
         let (name, schedule) = &pending.named;
-        if let Some(revoked) = self.map.schedule_revoked(name, schedule) {
+        if let Some(revoked) = self.map.schedule_revoked(schedule) {
             return Err(ApiError::new(Reason::PermissionDenied, revoked.to_string()));
         }
         let Advance { published, progress, details, wake_ms } = pending.advance(self.now_ms);
