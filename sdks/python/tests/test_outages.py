@@ -1,7 +1,10 @@
 """Nodes that are killed and restarted."""
 
 import asyncio
+import os
+import signal
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from queue import Queue
@@ -59,6 +62,29 @@ def test_a_handler_keeps_its_message_through_a_restart(node: DevCluster, caplog:
         finish.set()
         until(lambda: status(client, "workers", "backlog_messages") == 0)
     assert seen.empty()
+
+
+def test_the_timeout_of_a_task_does_not_include_storing_its_result(node: DevCluster) -> None:
+    [pid] = [process["pid"] for process in node._nodes()]
+    returned = threading.Event()
+    with node.client() as client:
+        bus = client.bus("shop", "billing")
+
+        @bus.task(attempts=1, timeout=1)
+        def charge() -> str:
+            # `freeze` could take as long as the timeout.
+            os.kill(pid, signal.SIGSTOP)
+            returned.set()
+            return "paid"
+
+        task = charge.submit()
+        with bus:
+            try:
+                assert returned.wait(TIMEOUT)
+                time.sleep(1.5)
+            finally:
+                os.kill(pid, signal.SIGCONT)
+            assert task.result(TIMEOUT) == "paid"
 
 
 @on_event_loop

@@ -29,7 +29,7 @@ impl HandlerOptions {
         Self { concurrency: Some(calls), ..self }
     }
 
-    /// Drops the handler's future after this time, which fails the call.
+    /// Drops the handler's future after this time, which fails the call. Storing a task's result doesn't count.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
     }

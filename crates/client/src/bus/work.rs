@@ -163,6 +163,7 @@ fn deliver(
         match owner {
             // The attempt of a handler that was told to stop doesn't count, and its output may be incomplete.
             Some((bus, name, lease)) if !lease.may_have_quit() => {
+                lease.lift_time_limit();
                 let message = &delivery.message;
                 Box::pin(bus.store_result(&name, message.message_id, message.publish_time(), json)).await
             }

@@ -25,6 +25,13 @@ impl LeaseWatch {
     pub(crate) fn may_have_quit(&self) -> bool {
         self.0.as_ref().is_some_and(|run| run.slot.may_have_quit())
     }
+
+    /// Ends the time limit of a handler that has returned, so that an outage doesn't fail its finished work.
+    pub(crate) fn lift_time_limit(&self) {
+        if let Some(run) = &self.0 {
+            run.slot.mark_finishing();
+        }
+    }
 }
 
 impl fmt::Debug for LeaseWatch {
@@ -33,6 +40,6 @@ impl fmt::Debug for LeaseWatch {
     }
 }
 
-// A watch only reads, so a panic can't leave anything half changed.
+// A watch only reads, or sets a flag, so a panic can't leave anything half changed.
 impl UnwindSafe for LeaseWatch {}
 impl RefUnwindSafe for LeaseWatch {}

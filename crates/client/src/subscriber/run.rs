@@ -1,5 +1,6 @@
 //! [`Subscriber::run`]: a handler for every message, several at a time.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use tokio::time::{Instant, timeout};
 
 use super::in_flight::SubscriberCommand;
 use super::key_queues::{KeyGuard, KeyQueues};
+use super::running::HandlerRun;
 use super::slot::Occupancy;
 use super::{Delivery, HandlerError, Settled, Subscriber};
 use crate::error::ClientError;
@@ -179,7 +181,7 @@ impl Work {
         let handled = async move { handled.await.map_err(E::into) };
         let handled = match limit {
             None => handled.left_future(),
-            Some(limit) => within(limit, handled).boxed().right_future(),
+            Some(limit) => run_within(Arc::clone(&self.place.run), limit, handled).boxed().right_future(),
         };
         #[cfg(feature = "otel")]
         let handled = crate::otel::within(span, handled);
@@ -209,6 +211,20 @@ impl Drop for Work {
             Stage::Ended(Ok(())) => run.settle(SubscriberCommand::Ack { number, answer: None }),
             Stage::Ended(Err(error)) => run.fail(error),
         }
+    }
+}
+
+/// Like [`within`], but a run that is finishing has no limit.
+async fn run_within(
+    run: Arc<HandlerRun>,
+    limit: Duration,
+    handled: impl Future<Output = Result<(), HandlerError>>,
+) -> Result<(), HandlerError> {
+    let mut handled = pin!(handled);
+    match timeout(limit, &mut handled).await {
+        Ok(outcome) => outcome,
+        Err(_) if run.slot.is_finishing() => handled.await,
+        Err(_) => Err(cancelled(limit).into()),
     }
 }
 

@@ -113,6 +113,8 @@ pub(super) struct SlotState {
     /// The handler has learned that it is overdue.
     may_have_quit: AtomicBool,
     is_hung: AtomicBool,
+    /// The handler has returned, and the bus is storing its result.
+    is_finishing: AtomicBool,
     /// When the worker first found the run without its future.
     abandoned_at: OnceLock<Instant>,
 }
@@ -155,6 +157,14 @@ impl SlotState {
     /// Returns true the first time.
     pub(super) fn mark_hung(&self) -> bool {
         !self.is_hung.swap(true, Ordering::Relaxed)
+    }
+
+    pub(super) fn mark_finishing(&self) {
+        self.is_finishing.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_finishing(&self) -> bool {
+        self.is_finishing.load(Ordering::Relaxed)
     }
 
     pub(super) fn is_hung(&self) -> bool {

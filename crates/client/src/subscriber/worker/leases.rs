@@ -122,6 +122,7 @@ impl Worker {
         // arrival.
         let is_overdue = !run.holds_slot() || run.slot.is_hung() || (run.is_ordered() && entry.since >= *start + limit);
         let since = if is_overdue && newest != run.number { entry.since } else { *start };
+        let since = if run.slot.is_finishing() { now } else { since };
         entry.extend_until = Some(since + limit).max(keep_until).max(entry.keep_until);
 
         if entry.extend_until > Some(now) {
