@@ -573,8 +573,10 @@ type WatchValuesRequest struct {
 	Prefix string `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Begins with `caught_up`, and so sends only new changes.
 	OnlyNew bool `protobuf:"varint,3,opt,name=only_new,json=onlyNew,proto3" json:"only_new,omitempty"`
-	// Resumes a watch: the latest position that it has sent for each partition.
-	Positions     []*WatchPosition `protobuf:"bytes,4,rep,name=positions,proto3" json:"positions,omitempty"`
+	// Superseded by `resume_token`: the latest position that a watch has sent for each partition.
+	Positions []*WatchPosition `protobuf:"bytes,4,rep,name=positions,proto3" json:"positions,omitempty"`
+	// Resumes a watch after the response that had this token.
+	ResumeToken   string `protobuf:"bytes,5,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -637,14 +639,23 @@ func (x *WatchValuesRequest) GetPositions() []*WatchPosition {
 	return nil
 }
 
+func (x *WatchValuesRequest) GetResumeToken() string {
+	if x != nil {
+		return x.ResumeToken
+	}
+	return ""
+}
+
 type WatchValuesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Changes of one partition, in order. May be empty.
 	Changes []*KeyValue `protobuf:"bytes,1,rep,name=changes,proto3" json:"changes,omitempty"`
-	// The positions after these changes. The first response has all partitions and no changes.
+	// Superseded by `resume_token`: the positions that these changes have moved. The first response has all.
 	Positions []*WatchPosition `protobuf:"bytes,2,rep,name=positions,proto3" json:"positions,omitempty"`
 	// Sent once per call: all changes that were acknowledged before the call have been sent.
-	CaughtUp      bool `protobuf:"varint,3,opt,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
+	CaughtUp bool `protobuf:"varint,3,opt,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
+	// Opaque and URL-safe. Every response has one, also the first, which has no changes.
+	ResumeToken   string `protobuf:"bytes,4,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -698,6 +709,13 @@ func (x *WatchValuesResponse) GetCaughtUp() bool {
 		return x.CaughtUp
 	}
 	return false
+}
+
+func (x *WatchValuesResponse) GetResumeToken() string {
+	if x != nil {
+		return x.ResumeToken
+	}
+	return ""
 }
 
 // Send it back unchanged.
@@ -825,16 +843,18 @@ const file_quorate_v1_key_value_proto_rawDesc = "" +
 	"byRevision\"l\n" +
 	"\x12ListValuesResponse\x12.\n" +
 	"\aentries\x18\x01 \x03(\v2\x14.quorate.v1.KeyValueR\aentries\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x96\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb9\x01\n" +
 	"\x12WatchValuesRequest\x12\x14\n" +
 	"\x05store\x18\x01 \x01(\tR\x05store\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x12\x19\n" +
 	"\bonly_new\x18\x03 \x01(\bR\aonlyNew\x127\n" +
-	"\tpositions\x18\x04 \x03(\v2\x19.quorate.v1.WatchPositionR\tpositions\"\x9b\x01\n" +
+	"\tpositions\x18\x04 \x03(\v2\x19.quorate.v1.WatchPositionR\tpositions\x12!\n" +
+	"\fresume_token\x18\x05 \x01(\tR\vresumeToken\"\xbe\x01\n" +
 	"\x13WatchValuesResponse\x12.\n" +
 	"\achanges\x18\x01 \x03(\v2\x14.quorate.v1.KeyValueR\achanges\x127\n" +
 	"\tpositions\x18\x02 \x03(\v2\x19.quorate.v1.WatchPositionR\tpositions\x12\x1b\n" +
-	"\tcaught_up\x18\x03 \x01(\bR\bcaughtUp\"\xae\x01\n" +
+	"\tcaught_up\x18\x03 \x01(\bR\bcaughtUp\x12!\n" +
+	"\fresume_token\x18\x04 \x01(\tR\vresumeToken\"\xae\x01\n" +
 	"\rWatchPosition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n" +
 	"\vnext_offset\x18\x02 \x01(\x04R\n" +

@@ -45,8 +45,8 @@ type KeyValueServiceClient interface {
 	// again if the leader changes in a cluster with encrypted directories.
 	ListValues(ctx context.Context, in *ListValuesRequest, opts ...grpc.CallOption) (*ListValuesResponse, error)
 	// Streams the changes that compaction has left, then `caught_up`, then every new change. The changes of one key are
-	// in order. Ends like ReaderService.Read when a leader changes: call again with the latest `positions`. After
-	// COMPACTED_PAST or OFFSET_OUT_OF_RANGE, drop what was received and call again without them.
+	// in order. Ends like ReaderService.Read when a leader changes: call again with the last `resume_token`. After
+	// COMPACTED_PAST or OFFSET_OUT_OF_RANGE, drop what was received and call again without a token.
 	WatchValues(ctx context.Context, in *WatchValuesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchValuesResponse], error)
 }
 
@@ -136,8 +136,8 @@ type KeyValueServiceServer interface {
 	// again if the leader changes in a cluster with encrypted directories.
 	ListValues(context.Context, *ListValuesRequest) (*ListValuesResponse, error)
 	// Streams the changes that compaction has left, then `caught_up`, then every new change. The changes of one key are
-	// in order. Ends like ReaderService.Read when a leader changes: call again with the latest `positions`. After
-	// COMPACTED_PAST or OFFSET_OUT_OF_RANGE, drop what was received and call again without them.
+	// in order. Ends like ReaderService.Read when a leader changes: call again with the last `resume_token`. After
+	// COMPACTED_PAST or OFFSET_OUT_OF_RANGE, drop what was received and call again without a token.
 	WatchValues(*WatchValuesRequest, grpc.ServerStreamingServer[WatchValuesResponse]) error
 	mustEmbedUnimplementedKeyValueServiceServer()
 }

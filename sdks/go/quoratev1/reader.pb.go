@@ -97,9 +97,12 @@ type ReadRequest struct {
 	// a partition that isn't listed was added since. It starts at its oldest record, or at `start` if that is a time.
 	NextOffsets map[uint32]uint64 `protobuf:"bytes,8,rep,name=next_offsets,json=nextOffsets,proto3" json:"next_offsets,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Send `started` as the first response.
-	ReportStart   bool `protobuf:"varint,9,opt,name=report_start,json=reportStart,proto3" json:"report_start,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ReportStart bool `protobuf:"varint,9,opt,name=report_start,json=reportStart,proto3" json:"report_start,omitempty"`
+	// The `compacted_offsets` of the read that is resumed. A partition that is listed here or in `next_offsets` counts as
+	// resumed, and its default is 0. A resumed read gets COMPACTED_PAST if a tombstone beyond both offsets was removed.
+	CompactedOffsets map[uint32]uint64 `protobuf:"bytes,10,rep,name=compacted_offsets,json=compactedOffsets,proto3" json:"compacted_offsets,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ReadRequest) Reset() {
@@ -193,6 +196,13 @@ func (x *ReadRequest) GetReportStart() bool {
 		return x.ReportStart
 	}
 	return false
+}
+
+func (x *ReadRequest) GetCompactedOffsets() map[uint32]uint64 {
+	if x != nil {
+		return x.CompactedOffsets
+	}
+	return nil
 }
 
 type PartitionPosition struct {
@@ -518,7 +528,7 @@ type ReadResponse_LookedThrough_ struct {
 }
 
 type ReadResponse_Started_ struct {
-	// The first response, only with `report_start`.
+	// The first response, with `report_start` or if it has `compacted_offsets`.
 	Started *ReadResponse_Started `protobuf:"bytes,6,opt,name=started,proto3,oneof"`
 }
 
@@ -542,7 +552,7 @@ type Position_Earliest struct {
 
 func (x *Position_Earliest) Reset() {
 	*x = Position_Earliest{}
-	mi := &file_quorate_v1_reader_proto_msgTypes[5]
+	mi := &file_quorate_v1_reader_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -554,7 +564,7 @@ func (x *Position_Earliest) String() string {
 func (*Position_Earliest) ProtoMessage() {}
 
 func (x *Position_Earliest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_reader_proto_msgTypes[5]
+	mi := &file_quorate_v1_reader_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -578,7 +588,7 @@ type Position_Latest struct {
 
 func (x *Position_Latest) Reset() {
 	*x = Position_Latest{}
-	mi := &file_quorate_v1_reader_proto_msgTypes[6]
+	mi := &file_quorate_v1_reader_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -590,7 +600,7 @@ func (x *Position_Latest) String() string {
 func (*Position_Latest) ProtoMessage() {}
 
 func (x *Position_Latest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_reader_proto_msgTypes[6]
+	mi := &file_quorate_v1_reader_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -608,15 +618,18 @@ func (*Position_Latest) Descriptor() ([]byte, []int) {
 
 // The offset at which each partition starts. A reader that has got no record yet can resume from these.
 type ReadResponse_Started struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NextOffsets   map[uint32]uint64      `protobuf:"bytes,1,rep,name=next_offsets,json=nextOffsets,proto3" json:"next_offsets,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	NextOffsets map[uint32]uint64      `protobuf:"bytes,1,rep,name=next_offsets,json=nextOffsets,proto3" json:"next_offsets,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// How far each partition was compacted when the reader first began, if that is beyond its start. The reader gets no
+	// value that a tombstone before this offset has deleted, so it doesn't need those tombstones.
+	CompactedOffsets map[uint32]uint64 `protobuf:"bytes,2,rep,name=compacted_offsets,json=compactedOffsets,proto3" json:"compacted_offsets,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ReadResponse_Started) Reset() {
 	*x = ReadResponse_Started{}
-	mi := &file_quorate_v1_reader_proto_msgTypes[7]
+	mi := &file_quorate_v1_reader_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -628,7 +641,7 @@ func (x *ReadResponse_Started) String() string {
 func (*ReadResponse_Started) ProtoMessage() {}
 
 func (x *ReadResponse_Started) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_reader_proto_msgTypes[7]
+	mi := &file_quorate_v1_reader_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -651,6 +664,13 @@ func (x *ReadResponse_Started) GetNextOffsets() map[uint32]uint64 {
 	return nil
 }
 
+func (x *ReadResponse_Started) GetCompactedOffsets() map[uint32]uint64 {
+	if x != nil {
+		return x.CompactedOffsets
+	}
+	return nil
+}
+
 // Messages of one partition, in order.
 type ReadResponse_Messages struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -661,7 +681,7 @@ type ReadResponse_Messages struct {
 
 func (x *ReadResponse_Messages) Reset() {
 	*x = ReadResponse_Messages{}
-	mi := &file_quorate_v1_reader_proto_msgTypes[8]
+	mi := &file_quorate_v1_reader_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -673,7 +693,7 @@ func (x *ReadResponse_Messages) String() string {
 func (*ReadResponse_Messages) ProtoMessage() {}
 
 func (x *ReadResponse_Messages) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_reader_proto_msgTypes[8]
+	mi := &file_quorate_v1_reader_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -710,7 +730,7 @@ type ReadResponse_Batch struct {
 
 func (x *ReadResponse_Batch) Reset() {
 	*x = ReadResponse_Batch{}
-	mi := &file_quorate_v1_reader_proto_msgTypes[9]
+	mi := &file_quorate_v1_reader_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -722,7 +742,7 @@ func (x *ReadResponse_Batch) String() string {
 func (*ReadResponse_Batch) ProtoMessage() {}
 
 func (x *ReadResponse_Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_reader_proto_msgTypes[9]
+	mi := &file_quorate_v1_reader_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -790,7 +810,7 @@ type ReadResponse_Deleted struct {
 
 func (x *ReadResponse_Deleted) Reset() {
 	*x = ReadResponse_Deleted{}
-	mi := &file_quorate_v1_reader_proto_msgTypes[10]
+	mi := &file_quorate_v1_reader_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -802,7 +822,7 @@ func (x *ReadResponse_Deleted) String() string {
 func (*ReadResponse_Deleted) ProtoMessage() {}
 
 func (x *ReadResponse_Deleted) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_reader_proto_msgTypes[10]
+	mi := &file_quorate_v1_reader_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -864,7 +884,7 @@ type ReadResponse_LookedThrough struct {
 
 func (x *ReadResponse_LookedThrough) Reset() {
 	*x = ReadResponse_LookedThrough{}
-	mi := &file_quorate_v1_reader_proto_msgTypes[11]
+	mi := &file_quorate_v1_reader_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -876,7 +896,7 @@ func (x *ReadResponse_LookedThrough) String() string {
 func (*ReadResponse_LookedThrough) ProtoMessage() {}
 
 func (x *ReadResponse_LookedThrough) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_reader_proto_msgTypes[11]
+	mi := &file_quorate_v1_reader_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -917,7 +937,7 @@ type ReadResponse_EndOfPartition struct {
 
 func (x *ReadResponse_EndOfPartition) Reset() {
 	*x = ReadResponse_EndOfPartition{}
-	mi := &file_quorate_v1_reader_proto_msgTypes[12]
+	mi := &file_quorate_v1_reader_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -929,7 +949,7 @@ func (x *ReadResponse_EndOfPartition) String() string {
 func (*ReadResponse_EndOfPartition) ProtoMessage() {}
 
 func (x *ReadResponse_EndOfPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_reader_proto_msgTypes[12]
+	mi := &file_quorate_v1_reader_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -964,7 +984,7 @@ var File_quorate_v1_reader_proto protoreflect.FileDescriptor
 const file_quorate_v1_reader_proto_rawDesc = "" +
 	"\n" +
 	"\x17quorate/v1/reader.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\"\xd0\x03\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\"\xf1\x04\n" +
 	"\vReadRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12=\n" +
 	"\n" +
@@ -977,8 +997,13 @@ const file_quorate_v1_reader_proto_rawDesc = "" +
 	"\vconsistency\x18\x06 \x01(\x0e2\x17.quorate.v1.ConsistencyR\vconsistency\x12\x16\n" +
 	"\x06filter\x18\a \x01(\tR\x06filter\x12K\n" +
 	"\fnext_offsets\x18\b \x03(\v2(.quorate.v1.ReadRequest.NextOffsetsEntryR\vnextOffsets\x12!\n" +
-	"\freport_start\x18\t \x01(\bR\vreportStart\x1a>\n" +
+	"\freport_start\x18\t \x01(\bR\vreportStart\x12Z\n" +
+	"\x11compacted_offsets\x18\n" +
+	" \x03(\v2-.quorate.v1.ReadRequest.CompactedOffsetsEntryR\x10compactedOffsets\x1a>\n" +
 	"\x10NextOffsetsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aC\n" +
+	"\x15CompactedOffsetsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"]\n" +
 	"\x11PartitionPosition\x12\x1c\n" +
@@ -994,17 +1019,22 @@ const file_quorate_v1_reader_proto_rawDesc = "" +
 	"\bEarliest\x1a\b\n" +
 	"\x06LatestB\n" +
 	"\n" +
-	"\bposition\"\xeb\b\n" +
+	"\bposition\"\x95\n" +
+	"\n" +
 	"\fReadResponse\x12?\n" +
 	"\bmessages\x18\x01 \x01(\v2!.quorate.v1.ReadResponse.MessagesH\x00R\bmessages\x126\n" +
 	"\x05batch\x18\x02 \x01(\v2\x1e.quorate.v1.ReadResponse.BatchH\x00R\x05batch\x12;\n" +
 	"\x03end\x18\x03 \x01(\v2'.quorate.v1.ReadResponse.EndOfPartitionH\x00R\x03end\x12<\n" +
 	"\adeleted\x18\x04 \x01(\v2 .quorate.v1.ReadResponse.DeletedH\x00R\adeleted\x12O\n" +
 	"\x0elooked_through\x18\x05 \x01(\v2&.quorate.v1.ReadResponse.LookedThroughH\x00R\rlookedThrough\x12<\n" +
-	"\astarted\x18\x06 \x01(\v2 .quorate.v1.ReadResponse.StartedH\x00R\astarted\x1a\x9f\x01\n" +
+	"\astarted\x18\x06 \x01(\v2 .quorate.v1.ReadResponse.StartedH\x00R\astarted\x1a\xc9\x02\n" +
 	"\aStarted\x12T\n" +
-	"\fnext_offsets\x18\x01 \x03(\v21.quorate.v1.ReadResponse.Started.NextOffsetsEntryR\vnextOffsets\x1a>\n" +
+	"\fnext_offsets\x18\x01 \x03(\v21.quorate.v1.ReadResponse.Started.NextOffsetsEntryR\vnextOffsets\x12c\n" +
+	"\x11compacted_offsets\x18\x02 \x03(\v26.quorate.v1.ReadResponse.Started.CompactedOffsetsEntryR\x10compactedOffsets\x1a>\n" +
 	"\x10NextOffsetsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aC\n" +
+	"\x15CompactedOffsetsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aC\n" +
 	"\bMessages\x127\n" +
@@ -1056,7 +1086,7 @@ func file_quorate_v1_reader_proto_rawDescGZIP() []byte {
 }
 
 var file_quorate_v1_reader_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_quorate_v1_reader_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_quorate_v1_reader_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_quorate_v1_reader_proto_goTypes = []any{
 	(Consistency)(0),                    // 0: quorate.v1.Consistency
 	(*ReadRequest)(nil),                 // 1: quorate.v1.ReadRequest
@@ -1064,42 +1094,46 @@ var file_quorate_v1_reader_proto_goTypes = []any{
 	(*Position)(nil),                    // 3: quorate.v1.Position
 	(*ReadResponse)(nil),                // 4: quorate.v1.ReadResponse
 	nil,                                 // 5: quorate.v1.ReadRequest.NextOffsetsEntry
-	(*Position_Earliest)(nil),           // 6: quorate.v1.Position.Earliest
-	(*Position_Latest)(nil),             // 7: quorate.v1.Position.Latest
-	(*ReadResponse_Started)(nil),        // 8: quorate.v1.ReadResponse.Started
-	(*ReadResponse_Messages)(nil),       // 9: quorate.v1.ReadResponse.Messages
-	(*ReadResponse_Batch)(nil),          // 10: quorate.v1.ReadResponse.Batch
-	(*ReadResponse_Deleted)(nil),        // 11: quorate.v1.ReadResponse.Deleted
-	(*ReadResponse_LookedThrough)(nil),  // 12: quorate.v1.ReadResponse.LookedThrough
-	(*ReadResponse_EndOfPartition)(nil), // 13: quorate.v1.ReadResponse.EndOfPartition
-	nil,                                 // 14: quorate.v1.ReadResponse.Started.NextOffsetsEntry
-	(*timestamppb.Timestamp)(nil),       // 15: google.protobuf.Timestamp
-	(*ReceivedMessage)(nil),             // 16: quorate.v1.ReceivedMessage
+	nil,                                 // 6: quorate.v1.ReadRequest.CompactedOffsetsEntry
+	(*Position_Earliest)(nil),           // 7: quorate.v1.Position.Earliest
+	(*Position_Latest)(nil),             // 8: quorate.v1.Position.Latest
+	(*ReadResponse_Started)(nil),        // 9: quorate.v1.ReadResponse.Started
+	(*ReadResponse_Messages)(nil),       // 10: quorate.v1.ReadResponse.Messages
+	(*ReadResponse_Batch)(nil),          // 11: quorate.v1.ReadResponse.Batch
+	(*ReadResponse_Deleted)(nil),        // 12: quorate.v1.ReadResponse.Deleted
+	(*ReadResponse_LookedThrough)(nil),  // 13: quorate.v1.ReadResponse.LookedThrough
+	(*ReadResponse_EndOfPartition)(nil), // 14: quorate.v1.ReadResponse.EndOfPartition
+	nil,                                 // 15: quorate.v1.ReadResponse.Started.NextOffsetsEntry
+	nil,                                 // 16: quorate.v1.ReadResponse.Started.CompactedOffsetsEntry
+	(*timestamppb.Timestamp)(nil),       // 17: google.protobuf.Timestamp
+	(*ReceivedMessage)(nil),             // 18: quorate.v1.ReceivedMessage
 }
 var file_quorate_v1_reader_proto_depIdxs = []int32{
 	2,  // 0: quorate.v1.ReadRequest.partitions:type_name -> quorate.v1.PartitionPosition
 	3,  // 1: quorate.v1.ReadRequest.start:type_name -> quorate.v1.Position
 	0,  // 2: quorate.v1.ReadRequest.consistency:type_name -> quorate.v1.Consistency
 	5,  // 3: quorate.v1.ReadRequest.next_offsets:type_name -> quorate.v1.ReadRequest.NextOffsetsEntry
-	3,  // 4: quorate.v1.PartitionPosition.start:type_name -> quorate.v1.Position
-	15, // 5: quorate.v1.Position.time:type_name -> google.protobuf.Timestamp
-	6,  // 6: quorate.v1.Position.earliest:type_name -> quorate.v1.Position.Earliest
-	7,  // 7: quorate.v1.Position.latest:type_name -> quorate.v1.Position.Latest
-	9,  // 8: quorate.v1.ReadResponse.messages:type_name -> quorate.v1.ReadResponse.Messages
-	10, // 9: quorate.v1.ReadResponse.batch:type_name -> quorate.v1.ReadResponse.Batch
-	13, // 10: quorate.v1.ReadResponse.end:type_name -> quorate.v1.ReadResponse.EndOfPartition
-	11, // 11: quorate.v1.ReadResponse.deleted:type_name -> quorate.v1.ReadResponse.Deleted
-	12, // 12: quorate.v1.ReadResponse.looked_through:type_name -> quorate.v1.ReadResponse.LookedThrough
-	8,  // 13: quorate.v1.ReadResponse.started:type_name -> quorate.v1.ReadResponse.Started
-	14, // 14: quorate.v1.ReadResponse.Started.next_offsets:type_name -> quorate.v1.ReadResponse.Started.NextOffsetsEntry
-	16, // 15: quorate.v1.ReadResponse.Messages.messages:type_name -> quorate.v1.ReceivedMessage
-	1,  // 16: quorate.v1.ReaderService.Read:input_type -> quorate.v1.ReadRequest
-	4,  // 17: quorate.v1.ReaderService.Read:output_type -> quorate.v1.ReadResponse
-	17, // [17:18] is the sub-list for method output_type
-	16, // [16:17] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	6,  // 4: quorate.v1.ReadRequest.compacted_offsets:type_name -> quorate.v1.ReadRequest.CompactedOffsetsEntry
+	3,  // 5: quorate.v1.PartitionPosition.start:type_name -> quorate.v1.Position
+	17, // 6: quorate.v1.Position.time:type_name -> google.protobuf.Timestamp
+	7,  // 7: quorate.v1.Position.earliest:type_name -> quorate.v1.Position.Earliest
+	8,  // 8: quorate.v1.Position.latest:type_name -> quorate.v1.Position.Latest
+	10, // 9: quorate.v1.ReadResponse.messages:type_name -> quorate.v1.ReadResponse.Messages
+	11, // 10: quorate.v1.ReadResponse.batch:type_name -> quorate.v1.ReadResponse.Batch
+	14, // 11: quorate.v1.ReadResponse.end:type_name -> quorate.v1.ReadResponse.EndOfPartition
+	12, // 12: quorate.v1.ReadResponse.deleted:type_name -> quorate.v1.ReadResponse.Deleted
+	13, // 13: quorate.v1.ReadResponse.looked_through:type_name -> quorate.v1.ReadResponse.LookedThrough
+	9,  // 14: quorate.v1.ReadResponse.started:type_name -> quorate.v1.ReadResponse.Started
+	15, // 15: quorate.v1.ReadResponse.Started.next_offsets:type_name -> quorate.v1.ReadResponse.Started.NextOffsetsEntry
+	16, // 16: quorate.v1.ReadResponse.Started.compacted_offsets:type_name -> quorate.v1.ReadResponse.Started.CompactedOffsetsEntry
+	18, // 17: quorate.v1.ReadResponse.Messages.messages:type_name -> quorate.v1.ReceivedMessage
+	1,  // 18: quorate.v1.ReaderService.Read:input_type -> quorate.v1.ReadRequest
+	4,  // 19: quorate.v1.ReaderService.Read:output_type -> quorate.v1.ReadResponse
+	19, // [19:20] is the sub-list for method output_type
+	18, // [18:19] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_reader_proto_init() }
@@ -1129,7 +1163,7 @@ func file_quorate_v1_reader_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_reader_proto_rawDesc), len(file_quorate_v1_reader_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   14,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

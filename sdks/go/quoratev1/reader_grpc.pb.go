@@ -30,7 +30,8 @@ const (
 type ReaderServiceClient interface {
 	// Streams records from a position in each partition, in order within a partition.
 	// Ends with UNAVAILABLE and the reason NOT_LEADER or NO_LEADER when a partition's leadership moves, and with
-	// DRAINING when the node stops: call again from the offset after the last record received. The SDK does.
+	// DRAINING when the node stops: call again with `next_offsets` and `compacted_offsets`. The SDK does.
+	// COMPACTED_PAST: compaction has removed a tombstone that the reader needs. Drop what was read, and start again.
 	Read(ctx context.Context, in *ReadRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadResponse], error)
 }
 
@@ -69,7 +70,8 @@ type ReaderService_ReadClient = grpc.ServerStreamingClient[ReadResponse]
 type ReaderServiceServer interface {
 	// Streams records from a position in each partition, in order within a partition.
 	// Ends with UNAVAILABLE and the reason NOT_LEADER or NO_LEADER when a partition's leadership moves, and with
-	// DRAINING when the node stops: call again from the offset after the last record received. The SDK does.
+	// DRAINING when the node stops: call again with `next_offsets` and `compacted_offsets`. The SDK does.
+	// COMPACTED_PAST: compaction has removed a tombstone that the reader needs. Drop what was read, and start again.
 	Read(*ReadRequest, grpc.ServerStreamingServer[ReadResponse]) error
 	mustEmbedUnimplementedReaderServiceServer()
 }

@@ -117,7 +117,7 @@ type Schedule struct {
 	NextTimes []*timestamppb.Timestamp `protobuf:"bytes,13,rep,name=next_times,json=nextTimes,proto3" json:"next_times,omitempty"`
 	// Absent if the partition's leader didn't answer.
 	Status *ScheduleStatus `protobuf:"bytes,14,opt,name=status,proto3" json:"status,omitempty"`
-	// Sentences for the user, if the timing probably doesn't mean what was intended, as with `*/90 * * * *`.
+	// Sentences for the user, if a timing from before 0.6.0 is ambiguous, as `*/90 * * * *` is. A new one is refused.
 	Warnings      []string `protobuf:"bytes,16,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -275,8 +275,7 @@ type ScheduleStatus struct {
 	LastMessageId   string                 `protobuf:"bytes,4,opt,name=last_message_id,json=lastMessageId,proto3" json:"last_message_id,omitempty"`
 	// Why the schedule can't publish. Empty: it can.
 	Problem string `protobuf:"bytes,5,opt,name=problem,proto3" json:"problem,omitempty"`
-	// The occurrences that were already due when a pause or a new timing dropped them. They are counted a moment after
-	// that change.
+	// The due occurrences that a pause or a new timing dropped before 0.6.0.
 	DroppedTotal uint64 `protobuf:"varint,6,opt,name=dropped_total,json=droppedTotal,proto3" json:"dropped_total,omitempty"`
 	// The times of day that got no occurrence of their own, because the clocks were put forward.
 	ClockSkippedTotal uint64 `protobuf:"varint,7,opt,name=clock_skipped_total,json=clockSkippedTotal,proto3" json:"clock_skipped_total,omitempty"`

@@ -41,8 +41,8 @@ type ScheduleServiceClient interface {
 	GetSchedule(ctx context.Context, in *GetScheduleRequest, opts ...grpc.CallOption) (*GetScheduleResponse, error)
 	// Lists schedules by name.
 	ListSchedules(ctx context.Context, in *ListSchedulesRequest, opts ...grpc.CallOption) (*ListSchedulesResponse, error)
-	// The occurrences during a pause are neither published nor counted. Those that were already due are dropped, and
-	// counted in `dropped_total`.
+	// The occurrences during a pause are neither published nor counted. Those that were already due are kept: after
+	// the resume, `missed` decides which of them are published.
 	PauseSchedule(ctx context.Context, in *PauseScheduleRequest, opts ...grpc.CallOption) (*PauseScheduleResponse, error)
 	ResumeSchedule(ctx context.Context, in *ResumeScheduleRequest, opts ...grpc.CallOption) (*ResumeScheduleResponse, error)
 	// Publishes the message once more, now, with the caller's permissions. Works during a pause too. The message also has
@@ -142,8 +142,8 @@ type ScheduleServiceServer interface {
 	GetSchedule(context.Context, *GetScheduleRequest) (*GetScheduleResponse, error)
 	// Lists schedules by name.
 	ListSchedules(context.Context, *ListSchedulesRequest) (*ListSchedulesResponse, error)
-	// The occurrences during a pause are neither published nor counted. Those that were already due are dropped, and
-	// counted in `dropped_total`.
+	// The occurrences during a pause are neither published nor counted. Those that were already due are kept: after
+	// the resume, `missed` decides which of them are published.
 	PauseSchedule(context.Context, *PauseScheduleRequest) (*PauseScheduleResponse, error)
 	ResumeSchedule(context.Context, *ResumeScheduleRequest) (*ResumeScheduleResponse, error)
 	// Publishes the message once more, now, with the caller's permissions. Works during a pause too. The message also has

@@ -338,7 +338,7 @@ type TopicSchema struct {
 	Encoding SchemaEncoding         `protobuf:"varint,2,opt,name=encoding,proto3,enum=quorate.v1.SchemaEncoding" json:"encoding,omitempty"`
 	// Each message begins with the header that the serializers of Kafka's schema registries write.
 	RegistryHeader bool `protobuf:"varint,3,opt,name=registry_header,json=registryHeader,proto3" json:"registry_header,omitempty"`
-	// Output only. False: Google's Pub/Sub API has set the schema, and only its publishers are checked.
+	// Output only. False: Google's Pub/Sub API attached it before 0.6.0, and only that API's publishers are checked.
 	Enforced      bool `protobuf:"varint,4,opt,name=enforced,proto3" json:"enforced,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

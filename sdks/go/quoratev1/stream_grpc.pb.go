@@ -38,7 +38,8 @@ type StreamServiceClient interface {
 	ReadStream(ctx context.Context, in *ReadStreamRequest, opts ...grpc.CallOption) (*ReadStreamResponse, error)
 	// Deletes the events of a stream, as DeleteMessages does. The stream keeps its version, so a writer that expects
 	// `none` can't create it again. Events after the returned version are kept. Up to 1,000 events are deleted
-	// atomically. A longer stream may be deleted in part after an error; repeat the call.
+	// atomically. A longer stream may be deleted in part after an error; repeat the call. The stream's snapshots, which
+	// are the messages with its key in the keyed topic `TOPIC.snapshots`, are deleted first.
 	DeleteStream(ctx context.Context, in *DeleteStreamRequest, opts ...grpc.CallOption) (*DeleteStreamResponse, error)
 }
 
@@ -94,7 +95,8 @@ type StreamServiceServer interface {
 	ReadStream(context.Context, *ReadStreamRequest) (*ReadStreamResponse, error)
 	// Deletes the events of a stream, as DeleteMessages does. The stream keeps its version, so a writer that expects
 	// `none` can't create it again. Events after the returned version are kept. Up to 1,000 events are deleted
-	// atomically. A longer stream may be deleted in part after an error; repeat the call.
+	// atomically. A longer stream may be deleted in part after an error; repeat the call. The stream's snapshots, which
+	// are the messages with its key in the keyed topic `TOPIC.snapshots`, are deleted first.
 	DeleteStream(context.Context, *DeleteStreamRequest) (*DeleteStreamResponse, error)
 	mustEmbedUnimplementedStreamServiceServer()
 }

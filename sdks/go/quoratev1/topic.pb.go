@@ -33,7 +33,8 @@ type Topic struct {
 	TopicId uint64 `protobuf:"varint,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	// 1 to 1,000. Absent: 1. Partitions can be added but not removed. Adding some changes which partition a key maps to.
 	Partitions *uint32 `protobuf:"varint,3,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
-	// 1 to the number of nodes. Absent: 3 with at least 3 nodes, else 1. A change adds or removes one replica at a time.
+	// 1 to the number of nodes. Absent: 3, but 1 until the cluster has 3 nodes. A change adds or removes one replica at a
+	// time.
 	ReplicationFactor *uint32 `protobuf:"varint,4,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
 	// Absent at creation: the cluster's default, which is 7 days unless the nodes' settings `retention.*` change it.
 	Retention *Retention `protobuf:"bytes,5,opt,name=retention,proto3" json:"retention,omitempty"`
@@ -1285,7 +1286,10 @@ type UpdateTopicRequest struct {
 	// acknowledged_retention, compaction, local_retention, set_kafka_settings.
 	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,2,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	// As in CreateTopicRequest.
-	RequestId     string `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	RequestId string `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// Adds partitions although messages with ordering keys are unfinished, or deduplication ids are within their window.
+	// Without it, that fails with WOULD_MOVE_KEYS. A compacted topic with messages never gets more partitions.
+	Force         bool `protobuf:"varint,4,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1339,6 +1343,13 @@ func (x *UpdateTopicRequest) GetRequestId() string {
 		return x.RequestId
 	}
 	return ""
+}
+
+func (x *UpdateTopicRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
 }
 
 type UpdateTopicResponse struct {
@@ -1713,13 +1724,14 @@ const file_quorate_v1_topic_proto_rawDesc = "" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\"g\n" +
 	"\x12ListTopicsResponse\x12)\n" +
 	"\x06topics\x18\x01 \x03(\v2\x11.quorate.v1.TopicR\x06topics\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x99\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xaf\x01\n" +
 	"\x12UpdateTopicRequest\x12'\n" +
 	"\x05topic\x18\x01 \x01(\v2\x11.quorate.v1.TopicR\x05topic\x12;\n" +
 	"\vupdate_mask\x18\x02 \x01(\v2\x1a.google.protobuf.FieldMaskR\n" +
 	"updateMask\x12\x1d\n" +
 	"\n" +
-	"request_id\x18\x03 \x01(\tR\trequestId\">\n" +
+	"request_id\x18\x03 \x01(\tR\trequestId\x12\x14\n" +
+	"\x05force\x18\x04 \x01(\bR\x05force\">\n" +
 	"\x13UpdateTopicResponse\x12'\n" +
 	"\x05topic\x18\x01 \x01(\v2\x11.quorate.v1.TopicR\x05topic\"G\n" +
 	"\x12DeleteTopicRequest\x12\x12\n" +

@@ -251,9 +251,11 @@ class WatchValuesRequest(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     ONLY_NEW_FIELD_NUMBER: _builtins.int
     POSITIONS_FIELD_NUMBER: _builtins.int
+    RESUME_TOKEN_FIELD_NUMBER: _builtins.int
     store: _builtins.str
     prefix: _builtins.str
     only_new: _builtins.bool
+    resume_token: _builtins.str
     @_builtins.property
     def positions(self) -> _containers.RepeatedCompositeFieldContainer[Global___WatchPosition]: ...
     def __init__(
@@ -263,10 +265,11 @@ class WatchValuesRequest(_message.Message):
         prefix: _builtins.str = ...,
         only_new: _builtins.bool = ...,
         positions: _abc.Iterable[Global___WatchPosition] | None = ...,
+        resume_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_new", b"only_new", "positions", b"positions", "prefix", b"prefix", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_new", b"only_new", "positions", b"positions", "prefix", b"prefix", "resume_token", b"resume_token", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -279,7 +282,9 @@ class WatchValuesResponse(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     POSITIONS_FIELD_NUMBER: _builtins.int
     CAUGHT_UP_FIELD_NUMBER: _builtins.int
+    RESUME_TOKEN_FIELD_NUMBER: _builtins.int
     caught_up: _builtins.bool
+    resume_token: _builtins.str
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyValue]: ...
     @_builtins.property
@@ -290,10 +295,11 @@ class WatchValuesResponse(_message.Message):
         changes: _abc.Iterable[Global___KeyValue] | None = ...,
         positions: _abc.Iterable[Global___WatchPosition] | None = ...,
         caught_up: _builtins.bool = ...,
+        resume_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "changes", b"changes", "positions", b"positions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "changes", b"changes", "positions", b"positions", "resume_token", b"resume_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

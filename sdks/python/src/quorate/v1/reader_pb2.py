@@ -26,7 +26,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from quorate.v1 import message_pb2 as quorate_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorate/v1/reader.proto\x12\nquorate.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\"\xd0\x03\n\x0bReadRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12=\n\npartitions\x18\x02 \x03(\x0b\x32\x1d.quorate.v1.PartitionPositionR\npartitions\x12*\n\x05start\x18\x03 \x01(\x0b\x32\x14.quorate.v1.PositionR\x05start\x12\x1e\n\x0bstop_at_end\x18\x04 \x01(\x08R\tstopAtEnd\x12\x1d\n\nas_batches\x18\x05 \x01(\x08R\tasBatches\x12\x39\n\x0b\x63onsistency\x18\x06 \x01(\x0e\x32\x17.quorate.v1.ConsistencyR\x0b\x63onsistency\x12\x16\n\x06\x66ilter\x18\x07 \x01(\tR\x06\x66ilter\x12K\n\x0cnext_offsets\x18\x08 \x03(\x0b\x32(.quorate.v1.ReadRequest.NextOffsetsEntryR\x0bnextOffsets\x12!\n\x0creport_start\x18\t \x01(\x08R\x0breportStart\x1a>\n\x10NextOffsetsEntry\x12\x10\n\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x04R\x05value:\x02\x38\x01\"]\n\x11PartitionPosition\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12*\n\x05start\x18\x02 \x01(\x0b\x32\x14.quorate.v1.PositionR\x05start\"\x82\x02\n\x08Position\x12\x18\n\x06offset\x18\x01 \x01(\x04H\x00R\x06offset\x12\x30\n\x04time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.TimestampH\x00R\x04time\x12;\n\x08\x65\x61rliest\x18\x03 \x01(\x0b\x32\x1d.quorate.v1.Position.EarliestH\x00R\x08\x65\x61rliest\x12\x35\n\x06latest\x18\x04 \x01(\x0b\x32\x1b.quorate.v1.Position.LatestH\x00R\x06latest\x12\x14\n\x04last\x18\x05 \x01(\x04H\x00R\x04last\x1a\n\n\x08\x45\x61rliest\x1a\x08\n\x06LatestB\n\n\x08position\"\xeb\x08\n\x0cReadResponse\x12?\n\x08messages\x18\x01 \x01(\x0b\x32!.quorate.v1.ReadResponse.MessagesH\x00R\x08messages\x12\x36\n\x05\x62\x61tch\x18\x02 \x01(\x0b\x32\x1e.quorate.v1.ReadResponse.BatchH\x00R\x05\x62\x61tch\x12;\n\x03\x65nd\x18\x03 \x01(\x0b\x32\'.quorate.v1.ReadResponse.EndOfPartitionH\x00R\x03\x65nd\x12<\n\x07\x64\x65leted\x18\x04 \x01(\x0b\x32 .quorate.v1.ReadResponse.DeletedH\x00R\x07\x64\x65leted\x12O\n\x0elooked_through\x18\x05 \x01(\x0b\x32&.quorate.v1.ReadResponse.LookedThroughH\x00R\rlookedThrough\x12<\n\x07started\x18\x06 \x01(\x0b\x32 .quorate.v1.ReadResponse.StartedH\x00R\x07started\x1a\x9f\x01\n\x07Started\x12T\n\x0cnext_offsets\x18\x01 \x03(\x0b\x32\x31.quorate.v1.ReadResponse.Started.NextOffsetsEntryR\x0bnextOffsets\x1a>\n\x10NextOffsetsEntry\x12\x10\n\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x04R\x05value:\x02\x38\x01\x1a\x43\n\x08Messages\x12\x37\n\x08messages\x18\x01 \x03(\x0b\x32\x1b.quorate.v1.ReceivedMessageR\x08messages\x1a\x97\x01\n\x05\x42\x61tch\x12\x19\n\x08topic_id\x18\x01 \x01(\x04R\x07topicId\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1f\n\x0b\x62\x61se_offset\x18\x03 \x01(\x04R\nbaseOffset\x12\x14\n\x05\x62\x61tch\x18\x04 \x01(\x0cR\x05\x62\x61tch\x12\x1e\n\npublishers\x18\x05 \x01(\x0cR\npublishers\x1a\xac\x01\n\x07\x44\x65leted\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n\x0b\x62\x61se_offset\x18\x02 \x01(\x04R\nbaseOffset\x12\x1d\n\nend_offset\x18\x03 \x01(\x04R\tendOffset\x12)\n\x10\x63ompacted_offset\x18\x04 \x01(\x04R\x0f\x63ompactedOffset\x12\x18\n\x07\x61\x62orted\x18\x05 \x01(\x08R\x07\x61\x62orted\x1aN\n\rLookedThrough\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n\x0bnext_offset\x18\x02 \x01(\x04R\nnextOffset\x1aM\n\x0e\x45ndOfPartition\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1d\n\nend_offset\x18\x02 \x01(\x04R\tendOffsetB\t\n\x07\x63ontent*Y\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x16\n\x12\x43ONSISTENCY_LEADER\x10\x01\x12\x15\n\x11\x43ONSISTENCY_LOCAL\x10\x02\x32L\n\rReaderService\x12;\n\x04Read\x12\x17.quorate.v1.ReadRequest\x1a\x18.quorate.v1.ReadResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorate/v1/reader.proto\x12\nquorate.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorate/v1/message.proto\"\xf1\x04\n\x0bReadRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12=\n\npartitions\x18\x02 \x03(\x0b\x32\x1d.quorate.v1.PartitionPositionR\npartitions\x12*\n\x05start\x18\x03 \x01(\x0b\x32\x14.quorate.v1.PositionR\x05start\x12\x1e\n\x0bstop_at_end\x18\x04 \x01(\x08R\tstopAtEnd\x12\x1d\n\nas_batches\x18\x05 \x01(\x08R\tasBatches\x12\x39\n\x0b\x63onsistency\x18\x06 \x01(\x0e\x32\x17.quorate.v1.ConsistencyR\x0b\x63onsistency\x12\x16\n\x06\x66ilter\x18\x07 \x01(\tR\x06\x66ilter\x12K\n\x0cnext_offsets\x18\x08 \x03(\x0b\x32(.quorate.v1.ReadRequest.NextOffsetsEntryR\x0bnextOffsets\x12!\n\x0creport_start\x18\t \x01(\x08R\x0breportStart\x12Z\n\x11\x63ompacted_offsets\x18\n \x03(\x0b\x32-.quorate.v1.ReadRequest.CompactedOffsetsEntryR\x10\x63ompactedOffsets\x1a>\n\x10NextOffsetsEntry\x12\x10\n\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x04R\x05value:\x02\x38\x01\x1a\x43\n\x15\x43ompactedOffsetsEntry\x12\x10\n\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x04R\x05value:\x02\x38\x01\"]\n\x11PartitionPosition\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12*\n\x05start\x18\x02 \x01(\x0b\x32\x14.quorate.v1.PositionR\x05start\"\x82\x02\n\x08Position\x12\x18\n\x06offset\x18\x01 \x01(\x04H\x00R\x06offset\x12\x30\n\x04time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.TimestampH\x00R\x04time\x12;\n\x08\x65\x61rliest\x18\x03 \x01(\x0b\x32\x1d.quorate.v1.Position.EarliestH\x00R\x08\x65\x61rliest\x12\x35\n\x06latest\x18\x04 \x01(\x0b\x32\x1b.quorate.v1.Position.LatestH\x00R\x06latest\x12\x14\n\x04last\x18\x05 \x01(\x04H\x00R\x04last\x1a\n\n\x08\x45\x61rliest\x1a\x08\n\x06LatestB\n\n\x08position\"\x95\n\n\x0cReadResponse\x12?\n\x08messages\x18\x01 \x01(\x0b\x32!.quorate.v1.ReadResponse.MessagesH\x00R\x08messages\x12\x36\n\x05\x62\x61tch\x18\x02 \x01(\x0b\x32\x1e.quorate.v1.ReadResponse.BatchH\x00R\x05\x62\x61tch\x12;\n\x03\x65nd\x18\x03 \x01(\x0b\x32\'.quorate.v1.ReadResponse.EndOfPartitionH\x00R\x03\x65nd\x12<\n\x07\x64\x65leted\x18\x04 \x01(\x0b\x32 .quorate.v1.ReadResponse.DeletedH\x00R\x07\x64\x65leted\x12O\n\x0elooked_through\x18\x05 \x01(\x0b\x32&.quorate.v1.ReadResponse.LookedThroughH\x00R\rlookedThrough\x12<\n\x07started\x18\x06 \x01(\x0b\x32 .quorate.v1.ReadResponse.StartedH\x00R\x07started\x1a\xc9\x02\n\x07Started\x12T\n\x0cnext_offsets\x18\x01 \x03(\x0b\x32\x31.quorate.v1.ReadResponse.Started.NextOffsetsEntryR\x0bnextOffsets\x12\x63\n\x11\x63ompacted_offsets\x18\x02 \x03(\x0b\x32\x36.quorate.v1.ReadResponse.Started.CompactedOffsetsEntryR\x10\x63ompactedOffsets\x1a>\n\x10NextOffsetsEntry\x12\x10\n\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x04R\x05value:\x02\x38\x01\x1a\x43\n\x15\x43ompactedOffsetsEntry\x12\x10\n\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x04R\x05value:\x02\x38\x01\x1a\x43\n\x08Messages\x12\x37\n\x08messages\x18\x01 \x03(\x0b\x32\x1b.quorate.v1.ReceivedMessageR\x08messages\x1a\x97\x01\n\x05\x42\x61tch\x12\x19\n\x08topic_id\x18\x01 \x01(\x04R\x07topicId\x12\x1c\n\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1f\n\x0b\x62\x61se_offset\x18\x03 \x01(\x04R\nbaseOffset\x12\x14\n\x05\x62\x61tch\x18\x04 \x01(\x0cR\x05\x62\x61tch\x12\x1e\n\npublishers\x18\x05 \x01(\x0cR\npublishers\x1a\xac\x01\n\x07\x44\x65leted\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n\x0b\x62\x61se_offset\x18\x02 \x01(\x04R\nbaseOffset\x12\x1d\n\nend_offset\x18\x03 \x01(\x04R\tendOffset\x12)\n\x10\x63ompacted_offset\x18\x04 \x01(\x04R\x0f\x63ompactedOffset\x12\x18\n\x07\x61\x62orted\x18\x05 \x01(\x08R\x07\x61\x62orted\x1aN\n\rLookedThrough\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n\x0bnext_offset\x18\x02 \x01(\x04R\nnextOffset\x1aM\n\x0e\x45ndOfPartition\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1d\n\nend_offset\x18\x02 \x01(\x04R\tendOffsetB\t\n\x07\x63ontent*Y\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x16\n\x12\x43ONSISTENCY_LEADER\x10\x01\x12\x15\n\x11\x43ONSISTENCY_LOCAL\x10\x02\x32L\n\rReaderService\x12;\n\x04Read\x12\x17.quorate.v1.ReadRequest\x1a\x18.quorate.v1.ReadResponse0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,38 +35,46 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_READREQUEST_NEXTOFFSETSENTRY']._loaded_options = None
   _globals['_READREQUEST_NEXTOFFSETSENTRY']._serialized_options = b'8\001'
+  _globals['_READREQUEST_COMPACTEDOFFSETSENTRY']._loaded_options = None
+  _globals['_READREQUEST_COMPACTEDOFFSETSENTRY']._serialized_options = b'8\001'
   _globals['_READRESPONSE_STARTED_NEXTOFFSETSENTRY']._loaded_options = None
   _globals['_READRESPONSE_STARTED_NEXTOFFSETSENTRY']._serialized_options = b'8\001'
-  _globals['_CONSISTENCY']._serialized_start=2055
-  _globals['_CONSISTENCY']._serialized_end=2144
+  _globals['_READRESPONSE_STARTED_COMPACTEDOFFSETSENTRY']._loaded_options = None
+  _globals['_READRESPONSE_STARTED_COMPACTEDOFFSETSENTRY']._serialized_options = b'8\001'
+  _globals['_CONSISTENCY']._serialized_start=2386
+  _globals['_CONSISTENCY']._serialized_end=2475
   _globals['_READREQUEST']._serialized_start=99
-  _globals['_READREQUEST']._serialized_end=563
-  _globals['_READREQUEST_NEXTOFFSETSENTRY']._serialized_start=501
-  _globals['_READREQUEST_NEXTOFFSETSENTRY']._serialized_end=563
-  _globals['_PARTITIONPOSITION']._serialized_start=565
-  _globals['_PARTITIONPOSITION']._serialized_end=658
-  _globals['_POSITION']._serialized_start=661
-  _globals['_POSITION']._serialized_end=919
-  _globals['_POSITION_EARLIEST']._serialized_start=887
-  _globals['_POSITION_EARLIEST']._serialized_end=897
-  _globals['_POSITION_LATEST']._serialized_start=899
-  _globals['_POSITION_LATEST']._serialized_end=907
-  _globals['_READRESPONSE']._serialized_start=922
-  _globals['_READRESPONSE']._serialized_end=2053
-  _globals['_READRESPONSE_STARTED']._serialized_start=1326
-  _globals['_READRESPONSE_STARTED']._serialized_end=1485
-  _globals['_READRESPONSE_STARTED_NEXTOFFSETSENTRY']._serialized_start=501
-  _globals['_READRESPONSE_STARTED_NEXTOFFSETSENTRY']._serialized_end=563
-  _globals['_READRESPONSE_MESSAGES']._serialized_start=1487
-  _globals['_READRESPONSE_MESSAGES']._serialized_end=1554
-  _globals['_READRESPONSE_BATCH']._serialized_start=1557
-  _globals['_READRESPONSE_BATCH']._serialized_end=1708
-  _globals['_READRESPONSE_DELETED']._serialized_start=1711
-  _globals['_READRESPONSE_DELETED']._serialized_end=1883
-  _globals['_READRESPONSE_LOOKEDTHROUGH']._serialized_start=1885
-  _globals['_READRESPONSE_LOOKEDTHROUGH']._serialized_end=1963
-  _globals['_READRESPONSE_ENDOFPARTITION']._serialized_start=1965
-  _globals['_READRESPONSE_ENDOFPARTITION']._serialized_end=2042
-  _globals['_READERSERVICE']._serialized_start=2146
-  _globals['_READERSERVICE']._serialized_end=2222
+  _globals['_READREQUEST']._serialized_end=724
+  _globals['_READREQUEST_NEXTOFFSETSENTRY']._serialized_start=593
+  _globals['_READREQUEST_NEXTOFFSETSENTRY']._serialized_end=655
+  _globals['_READREQUEST_COMPACTEDOFFSETSENTRY']._serialized_start=657
+  _globals['_READREQUEST_COMPACTEDOFFSETSENTRY']._serialized_end=724
+  _globals['_PARTITIONPOSITION']._serialized_start=726
+  _globals['_PARTITIONPOSITION']._serialized_end=819
+  _globals['_POSITION']._serialized_start=822
+  _globals['_POSITION']._serialized_end=1080
+  _globals['_POSITION_EARLIEST']._serialized_start=1048
+  _globals['_POSITION_EARLIEST']._serialized_end=1058
+  _globals['_POSITION_LATEST']._serialized_start=1060
+  _globals['_POSITION_LATEST']._serialized_end=1068
+  _globals['_READRESPONSE']._serialized_start=1083
+  _globals['_READRESPONSE']._serialized_end=2384
+  _globals['_READRESPONSE_STARTED']._serialized_start=1487
+  _globals['_READRESPONSE_STARTED']._serialized_end=1816
+  _globals['_READRESPONSE_STARTED_NEXTOFFSETSENTRY']._serialized_start=593
+  _globals['_READRESPONSE_STARTED_NEXTOFFSETSENTRY']._serialized_end=655
+  _globals['_READRESPONSE_STARTED_COMPACTEDOFFSETSENTRY']._serialized_start=657
+  _globals['_READRESPONSE_STARTED_COMPACTEDOFFSETSENTRY']._serialized_end=724
+  _globals['_READRESPONSE_MESSAGES']._serialized_start=1818
+  _globals['_READRESPONSE_MESSAGES']._serialized_end=1885
+  _globals['_READRESPONSE_BATCH']._serialized_start=1888
+  _globals['_READRESPONSE_BATCH']._serialized_end=2039
+  _globals['_READRESPONSE_DELETED']._serialized_start=2042
+  _globals['_READRESPONSE_DELETED']._serialized_end=2214
+  _globals['_READRESPONSE_LOOKEDTHROUGH']._serialized_start=2216
+  _globals['_READRESPONSE_LOOKEDTHROUGH']._serialized_end=2294
+  _globals['_READRESPONSE_ENDOFPARTITION']._serialized_start=2296
+  _globals['_READRESPONSE_ENDOFPARTITION']._serialized_end=2373
+  _globals['_READERSERVICE']._serialized_start=2477
+  _globals['_READERSERVICE']._serialized_end=2553
 # @@protoc_insertion_point(module_scope)

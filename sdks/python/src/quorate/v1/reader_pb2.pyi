@@ -62,6 +62,26 @@ class ReadRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class CompactedOffsetsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     TOPIC_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
@@ -71,6 +91,7 @@ class ReadRequest(_message.Message):
     FILTER_FIELD_NUMBER: _builtins.int
     NEXT_OFFSETS_FIELD_NUMBER: _builtins.int
     REPORT_START_FIELD_NUMBER: _builtins.int
+    COMPACTED_OFFSETS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     stop_at_end: _builtins.bool
     as_batches: _builtins.bool
@@ -83,6 +104,8 @@ class ReadRequest(_message.Message):
     def start(self) -> Global___Position: ...
     @_builtins.property
     def next_offsets(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]: ...
+    @_builtins.property
+    def compacted_offsets(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]: ...
     def __init__(
         self,
         *,
@@ -95,10 +118,11 @@ class ReadRequest(_message.Message):
         filter: _builtins.str = ...,
         next_offsets: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         report_start: _builtins.bool = ...,
+        compacted_offsets: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["start", b"start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_batches", b"as_batches", "consistency", b"consistency", "filter", b"filter", "next_offsets", b"next_offsets", "partitions", b"partitions", "report_start", b"report_start", "start", b"start", "stop_at_end", b"stop_at_end", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_batches", b"as_batches", "compacted_offsets", b"compacted_offsets", "consistency", b"consistency", "filter", b"filter", "next_offsets", b"next_offsets", "partitions", b"partitions", "report_start", b"report_start", "start", b"start", "stop_at_end", b"stop_at_end", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -217,17 +241,41 @@ class ReadResponse(_message.Message):
             def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
             def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+        @_typing.final
+        class CompactedOffsetsEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.int
+            value: _builtins.int
+            def __init__(
+                self,
+                *,
+                key: _builtins.int = ...,
+                value: _builtins.int = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
         NEXT_OFFSETS_FIELD_NUMBER: _builtins.int
+        COMPACTED_OFFSETS_FIELD_NUMBER: _builtins.int
         @_builtins.property
         def next_offsets(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]: ...
+        @_builtins.property
+        def compacted_offsets(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]: ...
         def __init__(
             self,
             *,
             next_offsets: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+            compacted_offsets: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["next_offsets", b"next_offsets"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted_offsets", b"compacted_offsets", "next_offsets", b"next_offsets"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
