@@ -4,9 +4,10 @@ use quorate_kafka_wire::messages::CreatePartitionsRequest;
 use quorate_kafka_wire::messages::create_partitions_request::CreatePartitionsTopic;
 use quorate_kafka_wire::{ErrorCode, Field as _};
 
-use super::{Member, committed, join_alone, single_node};
+use super::{Member, committed, fetch_offsets, join_alone, single_node};
+use crate::access::close;
 use crate::added_partitions::{keyed, send, try_to_grow};
-use crate::kafka::Kafka;
+use crate::kafka::{Kafka, connect_with_key};
 use crate::nodes::create;
 
 async fn commit(client: &mut Kafka, member: &Member, topic: &str, offset: i64) {
@@ -37,6 +38,20 @@ async fn a_group_starts_at_0_only_in_the_partitions_that_were_added_after_it_beg
     assert_eq!(committed(&mut client, "resting").await, ["orders/0=5", "orders/2=0", "orders/3=0"]);
     assert_eq!(committed(&mut client, "later").await, ["orders/0=7", "orders/3=0"]);
     assert_eq!(committed(&mut client, "unrelated").await, ["other/0=1"]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_that_has_never_committed_starts_at_0_in_a_secured_cluster_too() {
+    let (cluster, mut client) = single_node().await;
+    let address = cluster.place(1).client;
+    join_alone(&mut client, "subscribed").await;
+    let mut admin = connect_with_key(&address, &close(&address).await).await;
+
+    create_partitions(&mut admin, 3, false).await;
+    assert_eq!(committed(&mut admin, "subscribed").await, ["orders/2=0"]);
+    let fetched = admin.call(7, &fetch_offsets("subscribed", &[("orders", 2)])).await.unwrap();
+    assert_eq!(fetched.topics[0].partitions[0].committed_leader_epoch, -1);
     cluster.stop().await;
 }
 

@@ -7,10 +7,14 @@ use quorate_model::coordinator::{Group, GroupCommand, GroupRejected, NewOffset};
 use quorate_model::{ClusterMap, PartitionId, Reason, TopicId};
 use quorate_proto::internal::AddedPartitions;
 
-use super::uncommitted::consumed_partitions;
+use super::uncommitted::subscribed_topics;
 use crate::features::kafka::engine::coordinator::LedCoordinator;
 use crate::features::kafka::engine::coordinator::groups::GroupError;
 use crate::platform::error::ApiError;
+
+/// The leader epoch that marks these offsets. Unlike a commit, they don't prove that a group may read the topic.
+/// Clients are told -1 for it.
+pub(super) const START_EPOCH: i32 = -2;
 
 /// Commits 0 in the added partitions for each group of this coordinator that consumes the topic. A repetition skips the
 /// offsets that are there, so it continues where an interrupted call has stopped.
@@ -26,7 +30,8 @@ pub(super) async fn start_groups(led: &LedCoordinator, added: &AddedPartitions) 
         let offsets = led.look(|coordinator| {
             let Some(group) = coordinator.groups().get(&name) else { return Vec::new() };
             let partitions = (added.present..added.wanted).map(|index| PartitionId::new(topic, index));
-            let at_start = |partition| NewOffset { partition, offset: 0, leader_epoch: -1, metadata: String::new() };
+            let at_start =
+                |partition| NewOffset { partition, offset: 0, leader_epoch: START_EPOCH, metadata: String::new() };
             partitions.filter(|partition| !group.offsets.contains_key(partition)).map(at_start).collect()
         });
         if offsets.is_empty() {
@@ -46,9 +51,9 @@ pub(super) async fn start_groups(led: &LedCoordinator, added: &AddedPartitions) 
     Ok(())
 }
 
-/// Whether a group has an offset in the topic, or a member that consumes it.
+/// Whether a group has an offset in the topic, or a member that subscribes to it.
 fn consumes(group: &Group, topic: TopicId, map: &ClusterMap) -> bool {
     let next = group.offsets.range(PartitionId::new(topic, 0)..).next();
-    next.is_some_and(|(partition, _)| partition.topic == topic)
-        || consumed_partitions(group, map).iter().any(|partition| partition.topic == topic)
+    let subscribes = || subscribed_topics(group, map).into_iter().flatten().any(|(id, _)| id == topic);
+    next.is_some_and(|(partition, _)| partition.topic == topic) || (!group.is_empty() && subscribes())
 }

@@ -9,6 +9,7 @@ use quorate_proto::internal::QueryGroupsRequest;
 use quorate_proto::internal::query_groups_request::Query;
 use quorate_proto::v1;
 
+use super::added_partitions::START_EPOCH;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
 use crate::platform::partition::Partition;
@@ -61,23 +62,59 @@ pub(super) fn first_offsets(groups: &Groups, map: &ClusterMap) -> Vec<v1::Export
 
 /// The partitions of the topics to which the members subscribe. An old offset in another topic holds nothing, unless
 /// the subscriptions are unknown.
-pub(super) fn consumed_partitions(group: &Group, map: &ClusterMap) -> Vec<PartitionId> {
+fn consumed_partitions(group: &Group, map: &ClusterMap) -> Vec<PartitionId> {
     if group.is_empty() {
         // The members of a mirrored group are in the source cluster, and will need these messages after a promotion.
         return group.offsets.keys().copied().filter(|partition| map.is_importing(partition.topic)).collect();
     }
-    let mut topics: Vec<(TopicId, u32)> = match &group.membership {
+    // Subscribing needs no permission on the topic. Only a commit proves that the group may read it.
+    let may_read = |topic: TopicId| map.access.mode == AccessMode::Open || has_committed_in(group, topic);
+    let Some(mut topics) = subscribed_topics(group, map) else {
+        let mut topics = Vec::from_iter(group.offsets.keys().map(|partition| partition.topic));
+        topics.dedup();
+        topics.retain(|topic| may_read(*topic));
+        return group.offsets.keys().copied().filter(|id| topics.binary_search(&id.topic).is_ok()).collect();
+    };
+    topics.retain(|(topic, _)| may_read(*topic));
+    topics.into_iter().flat_map(|(topic, count)| (0..count).map(move |index| PartitionId::new(topic, index))).collect()
+}
+
+/// The topics to which the members subscribe, each with its number of partitions. `None` if they are unknown.
+pub(super) fn subscribed_topics(group: &Group, map: &ClusterMap) -> Option<Vec<(TopicId, u32)>> {
+    Some(match &group.membership {
         Membership::Consumer(consumers) => consumers.topics().values().copied().collect(),
         Membership::Classic(classic) => {
-            let Some(names) = classic.subscribed_topics() else { return group.offsets.keys().copied().collect() };
+            let names = classic.subscribed_topics()?;
             names.iter().filter_map(|name| map.topic(name)).map(|topic| (topic.id, topic.partition_count())).collect()
         }
-    };
-    if map.access.mode != AccessMode::Open {
-        // Subscribing needs no permission on the topic. Only a commit proves that the group may read it.
-        topics.retain(|(topic, _)| {
-            group.offsets.range(PartitionId::new(*topic, 0)..).next().is_some_and(|(next, _)| next.topic == *topic)
-        });
+    })
+}
+
+/// Whether a group has an offset in the topic, other than those that it was given in added partitions.
+fn has_committed_in(group: &Group, topic: TopicId) -> bool {
+    let mut offsets = group.offsets.range(PartitionId::new(topic, 0)..=PartitionId::new(topic, u32::MAX));
+    offsets.any(|(_, offset)| offset.leader_epoch != START_EPOCH)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_model::coordinator::{Coordinator, CoordinatorCommand, CoordinatorEntry, GroupCommand, NewOffset};
+
+    use super::*;
+
+    #[test]
+    fn the_offset_that_a_group_is_given_in_an_added_partition_is_no_commit() {
+        let at_start = |topic, leader_epoch| {
+            let partition = PartitionId::new(TopicId::new(topic), 2);
+            NewOffset { partition, offset: 0, leader_epoch, metadata: String::new() }
+        };
+        let offsets = vec![at_start(1, START_EPOCH), at_start(2, -1)];
+        let import = GroupCommand::Import { group: "billing".to_owned(), offsets, removed: Vec::new() };
+        let mut coordinator = Coordinator::default();
+        let commands = [CoordinatorCommand::Group(import)].into();
+        coordinator.apply(1, CoordinatorEntry { time_ms: 1, cut: false, commands });
+
+        let group = coordinator.groups().get("billing").expect("the group exists");
+        assert_eq!([1, 2].map(|topic| has_committed_in(group, TopicId::new(topic))), [false, true]);
     }
-    topics.into_iter().flat_map(|(topic, count)| (0..count).map(move |index| PartitionId::new(topic, index))).collect()
 }
