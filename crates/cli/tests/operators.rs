@@ -193,7 +193,10 @@ fn an_interrupted_redrive_resumes_where_it_stopped() {
     let slow = cluster.user().command(&arguments).spawn().unwrap();
     support::eventually("the first is published again", || (read(&cluster, "tea").len() >= 4).then_some(()));
     kill(Pid::from_raw(slow.id() as i32), Signal::SIGINT).unwrap();
-    let first = support::finish(slow, &arguments).ok().object()["redriven"].as_u64().unwrap();
+    let interrupted = support::finish(slow, &arguments);
+    let first = interrupted.object()["redriven"].as_u64().unwrap();
+    // On a slow machine, the signal may come after the last dead letter.
+    assert_eq!(interrupted.code, Some(if first < 3 { 3 } else { 0 }), "{}", interrupted.err);
     assert!(first >= 1, "it was waited for what was under way");
     let rest = cluster.line("dlq redrive dregs --to tea -o json").ok().object();
     assert_eq!(rest["redriven"], 3 - first);

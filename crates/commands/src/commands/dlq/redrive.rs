@@ -93,7 +93,7 @@ impl Redrive {
             }
         }
         self.print(&by_topic, output)?;
-        redrives.check_available()?;
+        redrives.check_complete()?;
 
         // Both counts are needed: a concurrent run may have redriven letters, and newer letters may have arrived.
         let left = waiting.saturating_sub(redrives.redriven).min(counts(client, &self.topic).await?.not_redriven);
@@ -151,7 +151,8 @@ impl Redrive {
         ended.map_err(|failure| run.redrives.failure(failure))?;
 
         let published = run.redrives.redriven;
-        self.print(&BTreeMap::from_iter((published > 0).then(|| (to.to_owned(), published))), output)
+        self.print(&BTreeMap::from_iter((published > 0).then(|| (to.to_owned(), published))), output)?;
+        run.redrives.check_complete()
     }
 
     /// Creates the subscription that stores the progress. Returns false if it exists already.

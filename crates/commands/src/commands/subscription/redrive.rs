@@ -72,7 +72,7 @@ impl Redrive {
         let Redrives { redriven, unavailable, .. } = redrives;
         let summary = Summary { subscription: &self.name, redriven, unavailable };
         output.result(&summary, || format!("{} redriven to {}", counted(redriven, "dead letter"), self.name))?;
-        redrives.check_available()
+        redrives.check_complete()
     }
 }
 
@@ -144,8 +144,11 @@ impl Redrives {
         }
     }
 
-    /// Fails if a dead letter was unavailable.
-    pub(crate) fn check_available(&self) -> Result<(), Failure> {
+    /// Fails if the command was asked to stop before its end, or if a dead letter was unavailable.
+    pub(crate) fn check_complete(&self) -> Result<(), Failure> {
+        if self.stop.is_none() {
+            return Err(Failure::partial("the redrive was interrupted").advise("run the command again to continue"));
+        }
         if self.unavailable == 0 {
             return Ok(());
         }
