@@ -85,7 +85,11 @@ func (b *Bus) awaitResult(ctx context.Context, id string, hasResult bool) ([]byt
 	// The state of a finished task is unknown once the queue has removed it, which can precede its result's expiry.
 	isDone := status.State == quorate.StateDone
 	if hasResult && (isDone || status.State == quorate.StateUnknown) {
-		entry, err := b.results().Get(ctx, id)
+		var entry quorate.Entry
+		err := b.client.RetryDuringOutage(ctx, func() (err error) {
+			entry, err = b.results().Get(ctx, id)
+			return err
+		})
 		if !errors.Is(err, quorate.ErrValueNotFound) && !errors.Is(err, quorate.ErrTopicNotFound) {
 			return entry.Value, err
 		}

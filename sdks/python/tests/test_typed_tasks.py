@@ -46,7 +46,7 @@ def test_any_client_reads_a_result_as_its_type(client: Client) -> None:
         task.result(timeout=0.05)
     with bus:
         assert task.result(TIMEOUT) == Receipt("R-990")
-    assert (task.status().state, charge.handle(task.id).result()) == ("done", Receipt("R-990"))
+    assert (task.status().state, charge.handle(task.id).result(timeout=0)) == ("done", Receipt("R-990"))
     with Client() as other:
         assert other.bus("shop", "web").task_result(task.id) == {"number": "R-990"}
 

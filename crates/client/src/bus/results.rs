@@ -1,6 +1,6 @@
 //! The results of tasks. They are kept in the store `BUS.results`, under the task's message id.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use quorate_types::limits::MESSAGE_BYTES_CAP;
@@ -8,16 +8,28 @@ use quorate_types::limits::MESSAGE_BYTES_CAP;
 use super::Bus;
 use super::handler::HandlerKind;
 use crate::outage::{FOREVER, wait_out};
-use crate::{ClientError, HandlerError, MessageId, MessageState, MessageStatus, Reason, Store, Version};
+use crate::{ClientError, Executed, HandlerError, MessageId, MessageState, MessageStatus, Reason, Store, Version};
+
+/// The least time in which to fetch a result, so that a caller who doesn't wait still gets that of a finished task.
+const FETCH_TIME_MIN: Duration = Duration::from_secs(1);
 
 impl Bus {
-    /// Waits until a task has ended, however long that takes, and returns its result as JSON. Without `has_result`, it
-    /// only checks that the task is done, and returns `null`.
+    /// Waits until a task has ended, and returns its result as JSON. Without `has_result`, it only checks that the task
+    /// is done, and returns `null`.
     ///
     /// # Errors
     /// As [`TaskHandle::result`](super::TaskHandle::result).
-    pub async fn raw_task_result(&self, id: &str, has_result: bool) -> Result<Bytes, ClientError> {
-        let status = self.0.client.messages().wait("", id, FOREVER).await?;
+    pub async fn raw_task_result(&self, id: &str, has_result: bool, timeout: Duration) -> Result<Bytes, ClientError> {
+        let limit = timeout.clamp(FETCH_TIME_MIN, FOREVER);
+        let fetched = tokio::time::timeout(limit, self.fetch_result(id, has_result, timeout)).await;
+        fetched.unwrap_or_else(|_| Err(still_unfinished(id, timeout)))
+    }
+
+    async fn fetch_result(&self, id: &str, has_result: bool, timeout: Duration) -> Result<Bytes, ClientError> {
+        let status = self.0.client.messages().wait("", id, timeout).await?;
+        if !status.has_ended() {
+            return Err(still_unfinished(id, timeout));
+        }
         // A result can outlive its task in the queue, whose state is then unknown.
         let stored = match status.state {
             MessageState::Done if !has_result => return Ok(Bytes::from_static(b"null")),
@@ -84,6 +96,10 @@ async fn put_first(results: &Store, key: &str, submitted: SystemTime, json: &Byt
             None => expected = Version::NONE,
         }
     }
+}
+
+fn still_unfinished(id: &str, timeout: Duration) -> ClientError {
+    ClientError::deadline(format!("task {id} has no result after {timeout:?}"), Executed::No)
 }
 
 fn no_result(id: &str, status: &MessageStatus) -> ClientError {

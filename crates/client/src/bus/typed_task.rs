@@ -9,8 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::handler::of_message;
 use super::{Bus, HandlerOptions, MessageCall, RawHandler, ScheduleOptions, SubmitOptions};
-use crate::outage::FOREVER;
-use crate::{Cancellation, Cause, ClientError, Executed, HandlerError, Message, MessageId, MessageStatus, Schedule};
+use crate::{Cancellation, Cause, ClientError, HandlerError, Message, MessageId, MessageStatus, Schedule};
 
 /// A task that takes an `I` and has a result `O`; from [`Bus::task`]. The result `()` isn't stored. Cheap to clone.
 ///
@@ -166,9 +165,7 @@ impl<O: DeserializeOwned + 'static> TaskHandle<O> {
     /// `cause`. `RESULT_NOT_FOUND` if the result has expired. `DEADLINE_EXCEEDED` after `timeout`; the task continues.
     pub async fn result(&self, timeout: Duration) -> Result<O, ClientError> {
         let id = self.id.to_string();
-        let late = |_| ClientError::deadline(format!("task {id} has no result after {timeout:?}"), Executed::No);
-        let waited = tokio::time::timeout(timeout.min(FOREVER), self.bus.raw_task_result(&id, is_stored::<O>()));
-        let json = waited.await.map_err(late)??;
+        let json = self.bus.raw_task_result(&id, is_stored::<O>(), timeout).await?;
         let wrong = |error| ClientError::new(Cause::Json, format!("the result of task {id} can't be read: {error}"));
         serde_json::from_slice(&json).map_err(wrong)
     }

@@ -152,7 +152,8 @@ impl Bus {
     }
 
     fn task_result(&self, id: String, has_result: bool, timeout: Option<f64>) -> PyResult<Call> {
-        self.call(|bus| async move { within(timeout, bus.raw_task_result(&id, has_result)).await.map(Vec::from) })
+        let timeout = timeout.map_or(Ok(Duration::MAX), |seconds| duration("timeout", seconds))?;
+        self.call(|bus| async move { Ok(Vec::from(bus.raw_task_result(&id, has_result, timeout).await?)) })
     }
 
     fn prepare_schedule(&self, schedule: String, name: String) -> PyResult<Call> {

@@ -358,6 +358,8 @@ class AsyncBus:
         try:
             data = await self._bus.task_result(id, has_result, timeout)
         except QuorateError as error:
+            if error.reason == "DEADLINE_EXCEEDED":
+                raise TimeoutError(error.message) from None
             if error.reason != "TASK_FAILED":
                 raise
             raise TaskError(error.reason, error.message, metadata=error.metadata) from None
