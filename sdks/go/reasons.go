@@ -118,6 +118,7 @@ const (
 	ErrVersionMismatch          Reason = "VERSION_MISMATCH"
 	ErrVersionNotFound          Reason = "VERSION_NOT_FOUND"
 	ErrWouldDropMessages        Reason = "WOULD_DROP_MESSAGES"
+	ErrWouldMoveKeys            Reason = "WOULD_MOVE_KEYS"
 )
 
 var executedByReason = map[Reason]Executed{
@@ -190,6 +191,7 @@ var executedByReason = map[Reason]Executed{
 	ErrResourceExists:           NotExecuted,
 	ErrResourceNotFound:         NotExecuted,
 	ErrResourceUnusable:         NotExecuted,
+	ErrResultNotFound:           NotExecuted,
 	ErrRouteLoop:                NotExecuted,
 	ErrSagaBusy:                 NotExecuted,
 	ErrSagaConflict:             NotExecuted,
@@ -205,6 +207,7 @@ var executedByReason = map[Reason]Executed{
 	ErrStoreMismatch:            NotExecuted,
 	ErrSubscriptionExists:       NotExecuted,
 	ErrSubscriptionNotFound:     NotExecuted,
+	ErrTaskFailed:               NotExecuted,
 	ErrTierUnavailable:          NotExecuted,
 	ErrTlsRequired:              NotExecuted,
 	ErrTooFewNodes:              NotExecuted,
@@ -233,4 +236,5 @@ var executedByReason = map[Reason]Executed{
 	ErrVersionMismatch:          NotExecuted,
 	ErrVersionNotFound:          NotExecuted,
 	ErrWouldDropMessages:        NotExecuted,
+	ErrWouldMoveKeys:            NotExecuted,
 }

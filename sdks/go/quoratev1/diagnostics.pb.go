@@ -544,6 +544,10 @@ type SubscriptionSummary struct {
 	LosesMessagesIn *Forecast `protobuf:"bytes,24,opt,name=loses_messages_in,json=losesMessagesIn,proto3" json:"loses_messages_in,omitempty"`
 	// Of the first partition that has one.
 	FilterFailedMessageId string `protobuf:"bytes,25,opt,name=filter_failed_message_id,json=filterFailedMessageId,proto3" json:"filter_failed_message_id,omitempty"`
+	// For how long the oldest delivery of any partition has been in flight. Absent: none is.
+	LongestInFlight *durationpb.Duration `protobuf:"bytes,26,opt,name=longest_in_flight,json=longestInFlight,proto3" json:"longest_in_flight,omitempty"`
+	// A lower limit for the messages that wait for an earlier message of their ordering key.
+	WaitingForKeyMessages uint64 `protobuf:"varint,27,opt,name=waiting_for_key_messages,json=waitingForKeyMessages,proto3" json:"waiting_for_key_messages,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -751,6 +755,20 @@ func (x *SubscriptionSummary) GetFilterFailedMessageId() string {
 		return x.FilterFailedMessageId
 	}
 	return ""
+}
+
+func (x *SubscriptionSummary) GetLongestInFlight() *durationpb.Duration {
+	if x != nil {
+		return x.LongestInFlight
+	}
+	return nil
+}
+
+func (x *SubscriptionSummary) GetWaitingForKeyMessages() uint64 {
+	if x != nil {
+		return x.WaitingForKeyMessages
+	}
+	return 0
 }
 
 type GetHistoryRequest struct {
@@ -1345,8 +1363,7 @@ const file_quorate_v1_diagnostics_proto_rawDesc = "" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\"\x92\x01\n" +
 	"!ListSubscriptionSummariesResponse\x12E\n" +
 	"\rsubscriptions\x18\x01 \x03(\v2\x1f.quorate.v1.SubscriptionSummaryR\rsubscriptions\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb7\n" +
-	"\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb7\v\n" +
 	"\x13SubscriptionSummary\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\x16unavailable_partitions\x18\x02 \x01(\rR\x15unavailablePartitions\x12)\n" +
@@ -1375,7 +1392,9 @@ const file_quorate_v1_diagnostics_proto_rawDesc = "" +
 	"\fcaught_up_in\x18\x17 \x01(\v2\x14.quorate.v1.ForecastR\n" +
 	"caughtUpIn\x12@\n" +
 	"\x11loses_messages_in\x18\x18 \x01(\v2\x14.quorate.v1.ForecastR\x0flosesMessagesIn\x127\n" +
-	"\x18filter_failed_message_id\x18\x19 \x01(\tR\x15filterFailedMessageId\x1aB\n" +
+	"\x18filter_failed_message_id\x18\x19 \x01(\tR\x15filterFailedMessageId\x12E\n" +
+	"\x11longest_in_flight\x18\x1a \x01(\v2\x19.google.protobuf.DurationR\x0flongestInFlight\x127\n" +
+	"\x18waiting_for_key_messages\x18\x1b \x01(\x04R\x15waitingForKeyMessages\x1aB\n" +
 	"\x14RoutedPerSecondEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\x8d\x01\n" +
@@ -1481,28 +1500,29 @@ var file_quorate_v1_diagnostics_proto_depIdxs = []int32{
 	20, // 7: quorate.v1.SubscriptionSummary.reached_limit:type_name -> quorate.v1.ReachedLimit
 	21, // 8: quorate.v1.SubscriptionSummary.caught_up_in:type_name -> quorate.v1.Forecast
 	21, // 9: quorate.v1.SubscriptionSummary.loses_messages_in:type_name -> quorate.v1.Forecast
-	18, // 10: quorate.v1.GetHistoryRequest.period:type_name -> google.protobuf.Duration
-	11, // 11: quorate.v1.GetHistoryResponse.points:type_name -> quorate.v1.HistoryPoint
-	22, // 12: quorate.v1.HistoryPoint.time:type_name -> google.protobuf.Timestamp
-	18, // 13: quorate.v1.DiagnoseRequest.stuck_after:type_name -> google.protobuf.Duration
-	14, // 14: quorate.v1.DiagnoseResponse.findings:type_name -> quorate.v1.Finding
-	17, // 15: quorate.v1.DiagnoseResponse.omitted:type_name -> quorate.v1.DiagnoseResponse.OmittedEntry
-	14, // 16: quorate.v1.DiagnoseResponse.notices:type_name -> quorate.v1.Finding
-	0,  // 17: quorate.v1.DiagnosticsService.GetMetrics:input_type -> quorate.v1.GetMetricsRequest
-	3,  // 18: quorate.v1.DiagnosticsService.ListTopicSummaries:input_type -> quorate.v1.ListTopicSummariesRequest
-	6,  // 19: quorate.v1.DiagnosticsService.ListSubscriptionSummaries:input_type -> quorate.v1.ListSubscriptionSummariesRequest
-	9,  // 20: quorate.v1.DiagnosticsService.GetHistory:input_type -> quorate.v1.GetHistoryRequest
-	12, // 21: quorate.v1.DiagnosticsService.Diagnose:input_type -> quorate.v1.DiagnoseRequest
-	1,  // 22: quorate.v1.DiagnosticsService.GetMetrics:output_type -> quorate.v1.GetMetricsResponse
-	4,  // 23: quorate.v1.DiagnosticsService.ListTopicSummaries:output_type -> quorate.v1.ListTopicSummariesResponse
-	7,  // 24: quorate.v1.DiagnosticsService.ListSubscriptionSummaries:output_type -> quorate.v1.ListSubscriptionSummariesResponse
-	10, // 25: quorate.v1.DiagnosticsService.GetHistory:output_type -> quorate.v1.GetHistoryResponse
-	13, // 26: quorate.v1.DiagnosticsService.Diagnose:output_type -> quorate.v1.DiagnoseResponse
-	22, // [22:27] is the sub-list for method output_type
-	17, // [17:22] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	18, // 10: quorate.v1.SubscriptionSummary.longest_in_flight:type_name -> google.protobuf.Duration
+	18, // 11: quorate.v1.GetHistoryRequest.period:type_name -> google.protobuf.Duration
+	11, // 12: quorate.v1.GetHistoryResponse.points:type_name -> quorate.v1.HistoryPoint
+	22, // 13: quorate.v1.HistoryPoint.time:type_name -> google.protobuf.Timestamp
+	18, // 14: quorate.v1.DiagnoseRequest.stuck_after:type_name -> google.protobuf.Duration
+	14, // 15: quorate.v1.DiagnoseResponse.findings:type_name -> quorate.v1.Finding
+	17, // 16: quorate.v1.DiagnoseResponse.omitted:type_name -> quorate.v1.DiagnoseResponse.OmittedEntry
+	14, // 17: quorate.v1.DiagnoseResponse.notices:type_name -> quorate.v1.Finding
+	0,  // 18: quorate.v1.DiagnosticsService.GetMetrics:input_type -> quorate.v1.GetMetricsRequest
+	3,  // 19: quorate.v1.DiagnosticsService.ListTopicSummaries:input_type -> quorate.v1.ListTopicSummariesRequest
+	6,  // 20: quorate.v1.DiagnosticsService.ListSubscriptionSummaries:input_type -> quorate.v1.ListSubscriptionSummariesRequest
+	9,  // 21: quorate.v1.DiagnosticsService.GetHistory:input_type -> quorate.v1.GetHistoryRequest
+	12, // 22: quorate.v1.DiagnosticsService.Diagnose:input_type -> quorate.v1.DiagnoseRequest
+	1,  // 23: quorate.v1.DiagnosticsService.GetMetrics:output_type -> quorate.v1.GetMetricsResponse
+	4,  // 24: quorate.v1.DiagnosticsService.ListTopicSummaries:output_type -> quorate.v1.ListTopicSummariesResponse
+	7,  // 25: quorate.v1.DiagnosticsService.ListSubscriptionSummaries:output_type -> quorate.v1.ListSubscriptionSummariesResponse
+	10, // 26: quorate.v1.DiagnosticsService.GetHistory:output_type -> quorate.v1.GetHistoryResponse
+	13, // 27: quorate.v1.DiagnosticsService.Diagnose:output_type -> quorate.v1.DiagnoseResponse
+	23, // [23:28] is the sub-list for method output_type
+	18, // [18:23] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_diagnostics_proto_init() }

@@ -1198,6 +1198,10 @@ type SubscriptionPartitionStatus struct {
 	// The first message in the backlog for which the filter fails, if the subscription has no dead-letter policy. The
 	// later messages of its partition wait for it. Empty: none.
 	FilterFailedMessageId string `protobuf:"bytes,61,opt,name=filter_failed_message_id,json=filterFailedMessageId,proto3" json:"filter_failed_message_id,omitempty"`
+	// For how long the oldest delivery has been in flight. Absent: none is.
+	LongestInFlight *durationpb.Duration `protobuf:"bytes,62,opt,name=longest_in_flight,json=longestInFlight,proto3" json:"longest_in_flight,omitempty"`
+	// Messages that wait for an earlier message of their ordering key. The leader counts only those in its memory.
+	WaitingForKeyMessages uint64 `protobuf:"varint,63,opt,name=waiting_for_key_messages,json=waitingForKeyMessages,proto3" json:"waiting_for_key_messages,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -1461,6 +1465,20 @@ func (x *SubscriptionPartitionStatus) GetFilterFailedMessageId() string {
 		return x.FilterFailedMessageId
 	}
 	return ""
+}
+
+func (x *SubscriptionPartitionStatus) GetLongestInFlight() *durationpb.Duration {
+	if x != nil {
+		return x.LongestInFlight
+	}
+	return nil
+}
+
+func (x *SubscriptionPartitionStatus) GetWaitingForKeyMessages() uint64 {
+	if x != nil {
+		return x.WaitingForKeyMessages
+	}
+	return 0
 }
 
 // A consumer of one partition. Pulls with the same caller, name, IP address and node count as one consumer.
@@ -3886,7 +3904,7 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x10DeadLetterPolicy\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x127\n" +
 	"\x15max_delivery_attempts\x18\x02 \x01(\rH\x00R\x13maxDeliveryAttempts\x88\x01\x01B\x18\n" +
-	"\x16_max_delivery_attempts\"\x8a\r\n" +
+	"\x16_max_delivery_attempts\"\x8a\x0e\n" +
 	"\x1bSubscriptionPartitionStatus\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12)\n" +
 	"\x10backlog_messages\x18\x02 \x01(\x04R\x0fbacklogMessages\x12U\n" +
@@ -3925,7 +3943,9 @@ const file_quorate_v1_subscription_proto_rawDesc = "" +
 	"\x0fcancelled_total\x18: \x01(\x04R\x0ecancelledTotal\x121\n" +
 	"\x12lowest_owed_offset\x18; \x01(\x04H\x01R\x10lowestOwedOffset\x88\x01\x01\x120\n" +
 	"\x14has_native_consumers\x18< \x01(\bR\x12hasNativeConsumers\x127\n" +
-	"\x18filter_failed_message_id\x18= \x01(\tR\x15filterFailedMessageIdB\x12\n" +
+	"\x18filter_failed_message_id\x18= \x01(\tR\x15filterFailedMessageId\x12E\n" +
+	"\x11longest_in_flight\x18> \x01(\v2\x19.google.protobuf.DurationR\x0flongestInFlight\x127\n" +
+	"\x18waiting_for_key_messages\x18? \x01(\x04R\x15waitingForKeyMessagesB\x12\n" +
 	"\x10_position_offsetB\x15\n" +
 	"\x13_lowest_owed_offsetJ\x04\b3\x104R\ffailed_total\"\xbf\x03\n" +
 	"\bConsumer\x12,\n" +
@@ -4250,72 +4270,73 @@ var file_quorate_v1_subscription_proto_depIdxs = []int32{
 	59, // 29: quorate.v1.SubscriptionPartitionStatus.reached_limit:type_name -> quorate.v1.ReachedLimit
 	60, // 30: quorate.v1.SubscriptionPartitionStatus.caught_up_in:type_name -> quorate.v1.Forecast
 	60, // 31: quorate.v1.SubscriptionPartitionStatus.loses_messages_in:type_name -> quorate.v1.Forecast
-	4,  // 32: quorate.v1.Consumer.kind:type_name -> quorate.v1.ConsumerKind
-	57, // 33: quorate.v1.Consumer.connect_time:type_name -> google.protobuf.Timestamp
-	3,  // 34: quorate.v1.Consumer.state:type_name -> quorate.v1.ConsumerState
-	5,  // 35: quorate.v1.CreateSubscriptionRequest.subscription:type_name -> quorate.v1.Subscription
-	61, // 36: quorate.v1.CreateSubscriptionRequest.start:type_name -> quorate.v1.Position
-	5,  // 37: quorate.v1.CreateSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
-	5,  // 38: quorate.v1.GetSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
-	5,  // 39: quorate.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorate.v1.Subscription
-	5,  // 40: quorate.v1.UpdateSubscriptionRequest.subscription:type_name -> quorate.v1.Subscription
-	62, // 41: quorate.v1.UpdateSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
-	5,  // 42: quorate.v1.UpdateSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
-	5,  // 43: quorate.v1.PauseSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
-	5,  // 44: quorate.v1.ResumeSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
-	61, // 45: quorate.v1.SeekSubscriptionRequest.position:type_name -> quorate.v1.Position
-	63, // 46: quorate.v1.SeekSubscriptionRequest.partitions:type_name -> quorate.v1.PartitionPosition
-	35, // 47: quorate.v1.SeekSubscriptionResponse.partitions:type_name -> quorate.v1.SeekedPartition
-	61, // 48: quorate.v1.PreviewRemovalRequest.before:type_name -> quorate.v1.Position
-	63, // 49: quorate.v1.PreviewRemovalRequest.partitions:type_name -> quorate.v1.PartitionPosition
-	64, // 50: quorate.v1.PreviewRemovalRequest.retention:type_name -> quorate.v1.Retention
-	53, // 51: quorate.v1.PreviewRemovalResponse.subscriptions:type_name -> quorate.v1.PreviewRemovalResponse.SubscriptionsEntry
-	54, // 52: quorate.v1.PreviewRemovalResponse.consumer_groups:type_name -> quorate.v1.PreviewRemovalResponse.ConsumerGroupsEntry
-	65, // 53: quorate.v1.TestFilterResponse.matches:type_name -> quorate.v1.ReceivedMessage
-	42, // 54: quorate.v1.TestFilterResponse.failure:type_name -> quorate.v1.FilterFailure
-	8,  // 55: quorate.v1.TestRouteRequest.route:type_name -> quorate.v1.Route
-	55, // 56: quorate.v1.TestRouteResponse.destinations:type_name -> quorate.v1.TestRouteResponse.DestinationsEntry
-	45, // 57: quorate.v1.TestRouteResponse.samples:type_name -> quorate.v1.RoutedMessage
-	42, // 58: quorate.v1.TestRouteResponse.failure:type_name -> quorate.v1.FilterFailure
-	65, // 59: quorate.v1.RoutedMessage.message:type_name -> quorate.v1.ReceivedMessage
-	56, // 60: quorate.v1.RetryPolicy.Fixed.pause:type_name -> google.protobuf.Duration
-	56, // 61: quorate.v1.RetryPolicy.Linear.first:type_name -> google.protobuf.Duration
-	56, // 62: quorate.v1.RetryPolicy.Linear.step:type_name -> google.protobuf.Duration
-	56, // 63: quorate.v1.RetryPolicy.Linear.maximum:type_name -> google.protobuf.Duration
-	56, // 64: quorate.v1.RetryPolicy.Exponential.minimum:type_name -> google.protobuf.Duration
-	56, // 65: quorate.v1.RetryPolicy.Exponential.maximum:type_name -> google.protobuf.Duration
-	56, // 66: quorate.v1.RetryPolicy.Explicit.pauses:type_name -> google.protobuf.Duration
-	17, // 67: quorate.v1.SubscriptionService.CreateSubscription:input_type -> quorate.v1.CreateSubscriptionRequest
-	19, // 68: quorate.v1.SubscriptionService.GetSubscription:input_type -> quorate.v1.GetSubscriptionRequest
-	21, // 69: quorate.v1.SubscriptionService.ListSubscriptions:input_type -> quorate.v1.ListSubscriptionsRequest
-	23, // 70: quorate.v1.SubscriptionService.UpdateSubscription:input_type -> quorate.v1.UpdateSubscriptionRequest
-	25, // 71: quorate.v1.SubscriptionService.DeleteSubscription:input_type -> quorate.v1.DeleteSubscriptionRequest
-	27, // 72: quorate.v1.SubscriptionService.PauseSubscription:input_type -> quorate.v1.PauseSubscriptionRequest
-	29, // 73: quorate.v1.SubscriptionService.ResumeSubscription:input_type -> quorate.v1.ResumeSubscriptionRequest
-	31, // 74: quorate.v1.SubscriptionService.RedriveDeadLetters:input_type -> quorate.v1.RedriveDeadLettersRequest
-	33, // 75: quorate.v1.SubscriptionService.SeekSubscription:input_type -> quorate.v1.SeekSubscriptionRequest
-	36, // 76: quorate.v1.SubscriptionService.SnapshotSubscription:input_type -> quorate.v1.SnapshotSubscriptionRequest
-	38, // 77: quorate.v1.SubscriptionService.PreviewRemoval:input_type -> quorate.v1.PreviewRemovalRequest
-	40, // 78: quorate.v1.SubscriptionService.TestFilter:input_type -> quorate.v1.TestFilterRequest
-	43, // 79: quorate.v1.SubscriptionService.TestRoute:input_type -> quorate.v1.TestRouteRequest
-	18, // 80: quorate.v1.SubscriptionService.CreateSubscription:output_type -> quorate.v1.CreateSubscriptionResponse
-	20, // 81: quorate.v1.SubscriptionService.GetSubscription:output_type -> quorate.v1.GetSubscriptionResponse
-	22, // 82: quorate.v1.SubscriptionService.ListSubscriptions:output_type -> quorate.v1.ListSubscriptionsResponse
-	24, // 83: quorate.v1.SubscriptionService.UpdateSubscription:output_type -> quorate.v1.UpdateSubscriptionResponse
-	26, // 84: quorate.v1.SubscriptionService.DeleteSubscription:output_type -> quorate.v1.DeleteSubscriptionResponse
-	28, // 85: quorate.v1.SubscriptionService.PauseSubscription:output_type -> quorate.v1.PauseSubscriptionResponse
-	30, // 86: quorate.v1.SubscriptionService.ResumeSubscription:output_type -> quorate.v1.ResumeSubscriptionResponse
-	32, // 87: quorate.v1.SubscriptionService.RedriveDeadLetters:output_type -> quorate.v1.RedriveDeadLettersResponse
-	34, // 88: quorate.v1.SubscriptionService.SeekSubscription:output_type -> quorate.v1.SeekSubscriptionResponse
-	37, // 89: quorate.v1.SubscriptionService.SnapshotSubscription:output_type -> quorate.v1.SnapshotSubscriptionResponse
-	39, // 90: quorate.v1.SubscriptionService.PreviewRemoval:output_type -> quorate.v1.PreviewRemovalResponse
-	41, // 91: quorate.v1.SubscriptionService.TestFilter:output_type -> quorate.v1.TestFilterResponse
-	44, // 92: quorate.v1.SubscriptionService.TestRoute:output_type -> quorate.v1.TestRouteResponse
-	80, // [80:93] is the sub-list for method output_type
-	67, // [67:80] is the sub-list for method input_type
-	67, // [67:67] is the sub-list for extension type_name
-	67, // [67:67] is the sub-list for extension extendee
-	0,  // [0:67] is the sub-list for field type_name
+	56, // 32: quorate.v1.SubscriptionPartitionStatus.longest_in_flight:type_name -> google.protobuf.Duration
+	4,  // 33: quorate.v1.Consumer.kind:type_name -> quorate.v1.ConsumerKind
+	57, // 34: quorate.v1.Consumer.connect_time:type_name -> google.protobuf.Timestamp
+	3,  // 35: quorate.v1.Consumer.state:type_name -> quorate.v1.ConsumerState
+	5,  // 36: quorate.v1.CreateSubscriptionRequest.subscription:type_name -> quorate.v1.Subscription
+	61, // 37: quorate.v1.CreateSubscriptionRequest.start:type_name -> quorate.v1.Position
+	5,  // 38: quorate.v1.CreateSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
+	5,  // 39: quorate.v1.GetSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
+	5,  // 40: quorate.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorate.v1.Subscription
+	5,  // 41: quorate.v1.UpdateSubscriptionRequest.subscription:type_name -> quorate.v1.Subscription
+	62, // 42: quorate.v1.UpdateSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	5,  // 43: quorate.v1.UpdateSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
+	5,  // 44: quorate.v1.PauseSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
+	5,  // 45: quorate.v1.ResumeSubscriptionResponse.subscription:type_name -> quorate.v1.Subscription
+	61, // 46: quorate.v1.SeekSubscriptionRequest.position:type_name -> quorate.v1.Position
+	63, // 47: quorate.v1.SeekSubscriptionRequest.partitions:type_name -> quorate.v1.PartitionPosition
+	35, // 48: quorate.v1.SeekSubscriptionResponse.partitions:type_name -> quorate.v1.SeekedPartition
+	61, // 49: quorate.v1.PreviewRemovalRequest.before:type_name -> quorate.v1.Position
+	63, // 50: quorate.v1.PreviewRemovalRequest.partitions:type_name -> quorate.v1.PartitionPosition
+	64, // 51: quorate.v1.PreviewRemovalRequest.retention:type_name -> quorate.v1.Retention
+	53, // 52: quorate.v1.PreviewRemovalResponse.subscriptions:type_name -> quorate.v1.PreviewRemovalResponse.SubscriptionsEntry
+	54, // 53: quorate.v1.PreviewRemovalResponse.consumer_groups:type_name -> quorate.v1.PreviewRemovalResponse.ConsumerGroupsEntry
+	65, // 54: quorate.v1.TestFilterResponse.matches:type_name -> quorate.v1.ReceivedMessage
+	42, // 55: quorate.v1.TestFilterResponse.failure:type_name -> quorate.v1.FilterFailure
+	8,  // 56: quorate.v1.TestRouteRequest.route:type_name -> quorate.v1.Route
+	55, // 57: quorate.v1.TestRouteResponse.destinations:type_name -> quorate.v1.TestRouteResponse.DestinationsEntry
+	45, // 58: quorate.v1.TestRouteResponse.samples:type_name -> quorate.v1.RoutedMessage
+	42, // 59: quorate.v1.TestRouteResponse.failure:type_name -> quorate.v1.FilterFailure
+	65, // 60: quorate.v1.RoutedMessage.message:type_name -> quorate.v1.ReceivedMessage
+	56, // 61: quorate.v1.RetryPolicy.Fixed.pause:type_name -> google.protobuf.Duration
+	56, // 62: quorate.v1.RetryPolicy.Linear.first:type_name -> google.protobuf.Duration
+	56, // 63: quorate.v1.RetryPolicy.Linear.step:type_name -> google.protobuf.Duration
+	56, // 64: quorate.v1.RetryPolicy.Linear.maximum:type_name -> google.protobuf.Duration
+	56, // 65: quorate.v1.RetryPolicy.Exponential.minimum:type_name -> google.protobuf.Duration
+	56, // 66: quorate.v1.RetryPolicy.Exponential.maximum:type_name -> google.protobuf.Duration
+	56, // 67: quorate.v1.RetryPolicy.Explicit.pauses:type_name -> google.protobuf.Duration
+	17, // 68: quorate.v1.SubscriptionService.CreateSubscription:input_type -> quorate.v1.CreateSubscriptionRequest
+	19, // 69: quorate.v1.SubscriptionService.GetSubscription:input_type -> quorate.v1.GetSubscriptionRequest
+	21, // 70: quorate.v1.SubscriptionService.ListSubscriptions:input_type -> quorate.v1.ListSubscriptionsRequest
+	23, // 71: quorate.v1.SubscriptionService.UpdateSubscription:input_type -> quorate.v1.UpdateSubscriptionRequest
+	25, // 72: quorate.v1.SubscriptionService.DeleteSubscription:input_type -> quorate.v1.DeleteSubscriptionRequest
+	27, // 73: quorate.v1.SubscriptionService.PauseSubscription:input_type -> quorate.v1.PauseSubscriptionRequest
+	29, // 74: quorate.v1.SubscriptionService.ResumeSubscription:input_type -> quorate.v1.ResumeSubscriptionRequest
+	31, // 75: quorate.v1.SubscriptionService.RedriveDeadLetters:input_type -> quorate.v1.RedriveDeadLettersRequest
+	33, // 76: quorate.v1.SubscriptionService.SeekSubscription:input_type -> quorate.v1.SeekSubscriptionRequest
+	36, // 77: quorate.v1.SubscriptionService.SnapshotSubscription:input_type -> quorate.v1.SnapshotSubscriptionRequest
+	38, // 78: quorate.v1.SubscriptionService.PreviewRemoval:input_type -> quorate.v1.PreviewRemovalRequest
+	40, // 79: quorate.v1.SubscriptionService.TestFilter:input_type -> quorate.v1.TestFilterRequest
+	43, // 80: quorate.v1.SubscriptionService.TestRoute:input_type -> quorate.v1.TestRouteRequest
+	18, // 81: quorate.v1.SubscriptionService.CreateSubscription:output_type -> quorate.v1.CreateSubscriptionResponse
+	20, // 82: quorate.v1.SubscriptionService.GetSubscription:output_type -> quorate.v1.GetSubscriptionResponse
+	22, // 83: quorate.v1.SubscriptionService.ListSubscriptions:output_type -> quorate.v1.ListSubscriptionsResponse
+	24, // 84: quorate.v1.SubscriptionService.UpdateSubscription:output_type -> quorate.v1.UpdateSubscriptionResponse
+	26, // 85: quorate.v1.SubscriptionService.DeleteSubscription:output_type -> quorate.v1.DeleteSubscriptionResponse
+	28, // 86: quorate.v1.SubscriptionService.PauseSubscription:output_type -> quorate.v1.PauseSubscriptionResponse
+	30, // 87: quorate.v1.SubscriptionService.ResumeSubscription:output_type -> quorate.v1.ResumeSubscriptionResponse
+	32, // 88: quorate.v1.SubscriptionService.RedriveDeadLetters:output_type -> quorate.v1.RedriveDeadLettersResponse
+	34, // 89: quorate.v1.SubscriptionService.SeekSubscription:output_type -> quorate.v1.SeekSubscriptionResponse
+	37, // 90: quorate.v1.SubscriptionService.SnapshotSubscription:output_type -> quorate.v1.SnapshotSubscriptionResponse
+	39, // 91: quorate.v1.SubscriptionService.PreviewRemoval:output_type -> quorate.v1.PreviewRemovalResponse
+	41, // 92: quorate.v1.SubscriptionService.TestFilter:output_type -> quorate.v1.TestFilterResponse
+	44, // 93: quorate.v1.SubscriptionService.TestRoute:output_type -> quorate.v1.TestRouteResponse
+	81, // [81:94] is the sub-list for method output_type
+	68, // [68:81] is the sub-list for method input_type
+	68, // [68:68] is the sub-list for extension type_name
+	68, // [68:68] is the sub-list for extension extendee
+	0,  // [0:68] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_subscription_proto_init() }

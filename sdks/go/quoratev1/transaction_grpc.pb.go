@@ -35,7 +35,8 @@ type TransactionServiceClient interface {
 	// never visible. Those of a committed one may become visible one after another.
 	//
 	// DELIVERY_LOST: a message that the transaction acknowledges was already acknowledged. So the results of each input
-	// are published once, however often it was delivered.
+	// are published once, however often it was delivered. In an ordered subscription, it also means that the delivery's
+	// lease has ended while an earlier message of its ordering key is unfinished. The message is then redelivered.
 	CommitTransaction(ctx context.Context, in *CommitTransactionRequest, opts ...grpc.CallOption) (*CommitTransactionResponse, error)
 	// Commits several transactions, each as CommitTransaction would, at less cost than a call for each. They are
 	// independent: each succeeds or fails on its own, in any order, and its result is sent as soon as it is known. A
@@ -116,7 +117,8 @@ type TransactionServiceServer interface {
 	// never visible. Those of a committed one may become visible one after another.
 	//
 	// DELIVERY_LOST: a message that the transaction acknowledges was already acknowledged. So the results of each input
-	// are published once, however often it was delivered.
+	// are published once, however often it was delivered. In an ordered subscription, it also means that the delivery's
+	// lease has ended while an earlier message of its ordering key is unfinished. The message is then redelivered.
 	CommitTransaction(context.Context, *CommitTransactionRequest) (*CommitTransactionResponse, error)
 	// Commits several transactions, each as CommitTransaction would, at less cost than a call for each. They are
 	// independent: each succeeds or fails on its own, in any order, and its result is sent as soon as it is known. A

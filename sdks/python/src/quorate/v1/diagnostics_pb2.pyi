@@ -289,6 +289,8 @@ class SubscriptionSummary(_message.Message):
     CAUGHT_UP_IN_FIELD_NUMBER: _builtins.int
     LOSES_MESSAGES_IN_FIELD_NUMBER: _builtins.int
     FILTER_FAILED_MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    LONGEST_IN_FLIGHT_FIELD_NUMBER: _builtins.int
+    WAITING_FOR_KEY_MESSAGES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     unavailable_partitions: _builtins.int
     backlog_messages: _builtins.int
@@ -309,6 +311,7 @@ class SubscriptionSummary(_message.Message):
     accuracy: _forecast_pb2.Accuracy.ValueType
     recently_lost_messages: _builtins.int
     filter_failed_message_id: _builtins.str
+    waiting_for_key_messages: _builtins.int
     @_builtins.property
     def oldest_unacknowledged_age(self) -> _duration_pb2.Duration: ...
     @_builtins.property
@@ -319,6 +322,8 @@ class SubscriptionSummary(_message.Message):
     def caught_up_in(self) -> _forecast_pb2.Forecast: ...
     @_builtins.property
     def loses_messages_in(self) -> _forecast_pb2.Forecast: ...
+    @_builtins.property
+    def longest_in_flight(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
@@ -347,10 +352,12 @@ class SubscriptionSummary(_message.Message):
         caught_up_in: _forecast_pb2.Forecast | None = ...,
         loses_messages_in: _forecast_pb2.Forecast | None = ...,
         filter_failed_message_id: _builtins.str = ...,
+        longest_in_flight: _duration_pb2.Duration | None = ...,
+        waiting_for_key_messages: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["caught_up_in", b"caught_up_in", "loses_messages_in", b"loses_messages_in", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "reached_limit", b"reached_limit"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["caught_up_in", b"caught_up_in", "longest_in_flight", b"longest_in_flight", "loses_messages_in", b"loses_messages_in", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "reached_limit", b"reached_limit"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accuracy", b"accuracy", "acknowledged_per_second", b"acknowledged_per_second", "acknowledged_total", b"acknowledged_total", "active", b"active", "backlog_messages", b"backlog_messages", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "dead_lettered_per_second", b"dead_lettered_per_second", "dead_lettered_total", b"dead_lettered_total", "delayed_messages", b"delayed_messages", "failing_messages", b"failing_messages", "filter_failed_message_id", b"filter_failed_message_id", "in_flight_messages", b"in_flight_messages", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "name", b"name", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "open_breakers", b"open_breakers", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "routed_per_second", b"routed_per_second", "scheduled_messages", b"scheduled_messages", "subscribers", b"subscribers", "unavailable_partitions", b"unavailable_partitions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accuracy", b"accuracy", "acknowledged_per_second", b"acknowledged_per_second", "acknowledged_total", b"acknowledged_total", "active", b"active", "backlog_messages", b"backlog_messages", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "dead_lettered_per_second", b"dead_lettered_per_second", "dead_lettered_total", b"dead_lettered_total", "delayed_messages", b"delayed_messages", "failing_messages", b"failing_messages", "filter_failed_message_id", b"filter_failed_message_id", "in_flight_messages", b"in_flight_messages", "longest_in_flight", b"longest_in_flight", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "name", b"name", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "open_breakers", b"open_breakers", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "routed_per_second", b"routed_per_second", "scheduled_messages", b"scheduled_messages", "subscribers", b"subscribers", "unavailable_partitions", b"unavailable_partitions", "waiting_for_key_messages", b"waiting_for_key_messages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

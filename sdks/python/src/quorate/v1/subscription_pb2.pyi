@@ -627,6 +627,8 @@ class SubscriptionPartitionStatus(_message.Message):
     LOWEST_OWED_OFFSET_FIELD_NUMBER: _builtins.int
     HAS_NATIVE_CONSUMERS_FIELD_NUMBER: _builtins.int
     FILTER_FAILED_MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    LONGEST_IN_FLIGHT_FIELD_NUMBER: _builtins.int
+    WAITING_FOR_KEY_MESSAGES_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     backlog_messages: _builtins.int
     in_flight_messages: _builtins.int
@@ -652,6 +654,7 @@ class SubscriptionPartitionStatus(_message.Message):
     lowest_owed_offset: _builtins.int
     has_native_consumers: _builtins.bool
     filter_failed_message_id: _builtins.str
+    waiting_for_key_messages: _builtins.int
     @_builtins.property
     def oldest_unacknowledged_age(self) -> _duration_pb2.Duration: ...
     @_builtins.property
@@ -668,6 +671,8 @@ class SubscriptionPartitionStatus(_message.Message):
     def caught_up_in(self) -> _forecast_pb2.Forecast: ...
     @_builtins.property
     def loses_messages_in(self) -> _forecast_pb2.Forecast: ...
+    @_builtins.property
+    def longest_in_flight(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
@@ -704,10 +709,12 @@ class SubscriptionPartitionStatus(_message.Message):
         lowest_owed_offset: _builtins.int | None = ...,
         has_native_consumers: _builtins.bool = ...,
         filter_failed_message_id: _builtins.str = ...,
+        longest_in_flight: _duration_pb2.Duration | None = ...,
+        waiting_for_key_messages: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "breaker_open_time", b"breaker_open_time", "caught_up_in", b"caught_up_in", "loses_messages_in", b"loses_messages_in", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "position_offset", b"position_offset", "reached_limit", b"reached_limit"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "breaker_open_time", b"breaker_open_time", "caught_up_in", b"caught_up_in", "longest_in_flight", b"longest_in_flight", "loses_messages_in", b"loses_messages_in", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "position_offset", b"position_offset", "reached_limit", b"reached_limit"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "accuracy", b"accuracy", "acknowledged_total", b"acknowledged_total", "attempts", b"attempts", "backlog_messages", b"backlog_messages", "breaker_open_time", b"breaker_open_time", "breaker_state", b"breaker_state", "cancelled_total", b"cancelled_total", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters_waiting", b"dead_letters_waiting", "delayed_messages", b"delayed_messages", "depths", b"depths", "depths_partial", b"depths_partial", "end_offset", b"end_offset", "expired_total", b"expired_total", "filter_failed_message_id", b"filter_failed_message_id", "filtered_total", b"filtered_total", "has_native_consumers", b"has_native_consumers", "in_flight_messages", b"in_flight_messages", "last_error", b"last_error", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "partition", b"partition", "position_offset", b"position_offset", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "subscribers", b"subscribers", "unavailable", b"unavailable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset", "_position_offset", b"_position_offset", "accuracy", b"accuracy", "acknowledged_total", b"acknowledged_total", "attempts", b"attempts", "backlog_messages", b"backlog_messages", "breaker_open_time", b"breaker_open_time", "breaker_state", b"breaker_state", "cancelled_total", b"cancelled_total", "caught_up_in", b"caught_up_in", "consumer_count", b"consumer_count", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters_waiting", b"dead_letters_waiting", "delayed_messages", b"delayed_messages", "depths", b"depths", "depths_partial", b"depths_partial", "end_offset", b"end_offset", "expired_total", b"expired_total", "filter_failed_message_id", b"filter_failed_message_id", "filtered_total", b"filtered_total", "has_native_consumers", b"has_native_consumers", "in_flight_messages", b"in_flight_messages", "last_error", b"last_error", "longest_in_flight", b"longest_in_flight", "loses_messages_in", b"loses_messages_in", "lost_total", b"lost_total", "lowest_owed_offset", b"lowest_owed_offset", "oldest_unacknowledged_age", b"oldest_unacknowledged_age", "partition", b"partition", "position_offset", b"position_offset", "reached_limit", b"reached_limit", "recently_lost_messages", b"recently_lost_messages", "redelivered_total", b"redelivered_total", "subscribers", b"subscribers", "unavailable", b"unavailable", "waiting_for_key_messages", b"waiting_for_key_messages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lowest_owed_offset: _TypeAlias = _typing.Literal["lowest_owed_offset"]  # noqa: Y015
     _WhichOneofArgType__lowest_owed_offset: _TypeAlias = _typing.Literal["_lowest_owed_offset", b"_lowest_owed_offset"]  # noqa: Y015
