@@ -49,12 +49,13 @@ async fn json_is_stored_compressed_unless_the_publisher_turns_that_off() {
     assert!((1..plain / 3).contains(&default), "{default} bytes instead of {plain}");
 }
 
-/// Creates a topic and a subscription of the same name, with immediate retries.
+/// Creates a topic and an unordered subscription of the same name, with immediate retries.
 async fn queue(client: &Client, name: &str, ack_deadline: Duration) {
     let topic = TopicSpec { partitions: Some(4), ..TopicSpec::named(name) };
     let spec = SubscriptionSpec {
         ack_deadline: Some(ack_deadline),
         retry_policy: Some(RetryPolicy::Immediate),
+        ordered: false,
         ..SubscriptionSpec::named(name, name)
     };
     // `create_if_missing` can be repeated.

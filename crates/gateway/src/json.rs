@@ -325,7 +325,7 @@ mod tests {
         let delivery = json!({"message": received, "ack_id": "a", "delivery_attempt": 1});
         let flat = json!({
             "ack_id": "a", "attributes": {}, "data": "x", "delivery_attempt": 1, "last_error": "", "message_id": "id",
-            "offset": 7, "ordering_key": "", "partition": 1, "priority": 0, "topic": "t"
+            "offset": 7, "ordering_key": "", "partition": 1, "priority": 0, "run_alone": false, "topic": "t"
         });
         assert_eq!(round_trip("Delivery", delivery), flat);
     }

@@ -34,6 +34,7 @@ const FOR_EVERY_KEY: &[&str] = &[
     "GetAccess",
     "GetCluster",
     "GetHistory",
+    "JoinBus",
     "ListConsumerGroups",
     "ListSchedules",
     "ListSchemas",

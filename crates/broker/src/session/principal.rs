@@ -217,7 +217,7 @@ impl Session {
 
     /// Whether a node is reachable, or has been silent for less than `time`.
     #[must_use]
-    pub fn was_reachable_within(&self, node: NodeId, time: std::time::Duration) -> bool {
+    pub fn was_reachable_within(&self, node: NodeId, time: Duration) -> bool {
         self.is_reachable(node) || self.cluster.router.groups().last_message(node).is_some_and(|at| at.elapsed() < time)
     }
 
