@@ -287,7 +287,7 @@ def test_the_query_for_keda_counts_each_due_job_once_through_a_failover(user: Us
 @pytest.mark.parametrize("ordered", [True, False], ids=["as_printed", "without_order"])
 def test_a_small_tenant_overtakes_a_backlog_only_in_an_ordered_subscription(user: User, ordered: bool) -> None:
     commands = block("topic create exports")
-    user.run(commands if ordered else commands.replace(" --ordered", ""))
+    user.run(commands if ordered else commands.replace("create exporter", "create exporter --unordered"))
     user.write("worker.py", block('subscriber("exporter")'))
     user.write("exports.py", EXPORTS)
     worker = user.start("worker", "python worker.py")

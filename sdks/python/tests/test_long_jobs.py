@@ -22,8 +22,8 @@ def workers(client: Client) -> None:
     client.topics.create("jobs")
     client.topics.create("failed")
     settings: Any = {"ack_deadline": ACK_DEADLINE, "retry": 0, "dead_letter": DeadLetter("failed", 2)}
-    client.subscriptions.create("workers", "jobs", **settings)
-    client.subscriptions.create("ordered", "jobs", ordered=True, **settings)
+    client.subscriptions.create("workers", "jobs", ordered=False, **settings)
+    client.subscriptions.create("ordered", "jobs", **settings)
 
 
 @asynccontextmanager
