@@ -242,7 +242,7 @@ impl Dispatch {
         }
     }
 
-    /// What the dispatcher knows about a message, and the consumer that has it in flight, if that is still known.
+    /// Returns the state of a message in its dispatcher, and the consumer that has it in flight, if still known.
     pub(crate) async fn delivery_of(
         &self,
         group: GroupId,
