@@ -29,7 +29,7 @@ pub enum MetaRejected {
         name: TopicName,
     },
     /// The topic has changed since the caller read it.
-    #[error("topic {name} has etag {current}, the update was made for {presented}")]
+    #[error("topic {name} has changed since it was read: its etag is {current}, not {presented}")]
     EtagMismatch {
         /// The topic.
         name: TopicName,

@@ -37,7 +37,7 @@ pub enum SubscriptionRejected {
         id: SubscriptionId,
     },
     /// The subscription has changed since the caller read it.
-    #[error("subscription {name} has etag {current}, the update was made for {presented}")]
+    #[error("subscription {name} has changed since it was read: its etag is {current}, not {presented}")]
     EtagMismatch {
         /// The subscription.
         name: SubscriptionName,
