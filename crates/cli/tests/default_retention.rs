@@ -21,11 +21,11 @@ fn the_default_kept_time_stays_until_a_topic_chooses_another_rule() {
     for (number, (options, expected)) in [
         ("--partitions 1", default_times()),
         ("--retention-messages 5", json!([{ "messages": 5 }, "7d"])),
-        ("--retention 7d", json!([{ "age": "7days" }, null])),
+        ("--retention 7d", json!([{ "age": "7d" }, null])),
         ("--retention forever", json!([{}, null])),
         ("--retention-acknowledged 30d", json!([{}, "30d"])),
         ("--retention-acknowledged forever", json!([{}, null])),
-        ("--retention 1d --retention-acknowledged 7d", json!([{ "age": "1day" }, "7d"])),
+        ("--retention 1d --retention-acknowledged 7d", json!([{ "age": "1d" }, "7d"])),
         ("--compact", json!([{}, null])),
     ]
     .into_iter()
@@ -67,7 +67,7 @@ fn a_duration_of_google_raises_the_kept_time_and_a_configured_age_is_a_limit() {
     cluster.line("topic create native").ok();
     create_as_google("plain", "{}");
     for topic in ["native", "shop.plain"] {
-        assert_eq!(times(&cluster, topic), json!([{ "age": "7days" }, null]), "{topic}");
+        assert_eq!(times(&cluster, topic), json!([{ "age": "7d" }, null]), "{topic}");
     }
 }
 
@@ -104,6 +104,6 @@ fn copies_have_the_default_kept_time_unless_they_lack_the_subscriptions() {
     eventually("the topic is mirrored", || (mirror.line("subscription get billing").code == Some(0)).then_some(()));
     assert_eq!(times(&mirror, "orders"), default_times());
     source.line("topic update orders --retention 1d --retention-acknowledged 7d").ok();
-    let limited = json!([{ "age": "1day" }, "7d"]);
+    let limited = json!([{ "age": "1d" }, "7d"]);
     eventually("the limit is mirrored", || (times(&mirror, "orders") == limited).then_some(()));
 }

@@ -142,7 +142,7 @@ fn topics_gain_the_kept_time_and_no_job_goes(release: &'static str) {
     for line in ["create plain", "create compacted", "update compacted --compact", "create chosen --retention 7d"] {
         nodes.line(&format!("topic {line}")).ok();
     }
-    let week = json!([{ "age": "7days" }, null]);
+    let week = json!([{ "age": "7d" }, null]);
     assert_eq!(times("plain"), week);
     nodes.line("backup create held").ok();
     let grant_viewer = || nodes.line("access grant key:screen viewer --on a.*");

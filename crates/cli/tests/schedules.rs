@@ -108,7 +108,7 @@ fn apply_and_http_manage_the_same_schedules() {
     apply("key = 'other'").fails(1, &["key"]);
     let longer = b"[[schedule]]\nname = 'nightly'\ntopic = 'jobs'\nevery = '30d'";
     let step = cluster.user().run_with_input(&["apply", "-f", "-", "-o", "json"], longer).ok().object();
-    assert_eq!(step["changes"], json!([{ "setting": "timing", "from": "every 6h", "to": "every 30days" }]));
+    assert_eq!(step["changes"], json!([{ "setting": "timing", "from": "every 6h", "to": "every 30d" }]));
 
     http("", &["-d", r#"{"schedule":{"name":"web","topic":"jobs","interval":"60s"}}"#]);
     assert_eq!(http("?page_size=1&topic=jobs", &[])["schedules"][0]["name"], "nightly");

@@ -2,9 +2,9 @@
 //! Publishing is idempotent, also across leaders.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use chrono::{DateTime, SecondsFormat};
+use quorate_model::period::rfc3339_millis;
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
     AUDIT_TOPIC, AppendRejected, AuditEvent, AuditNote, AuditedCommand, ClusterMap, Codec, MetaCommand, ProducerId,
@@ -140,8 +140,7 @@ async fn append(cluster: &Cluster, partition: &Partition, number: u32, event: &A
 /// Encodes an event as JSON, and copies the fields that are used in filters to attributes.
 fn record(event: &AuditEvent) -> Record {
     let AuditEvent { time_ms, caller, address, action, name, detail, refused } = event;
-    let time = i64::try_from(*time_ms).ok().and_then(DateTime::from_timestamp_millis);
-    let time = time.map(|time| time.to_rfc3339_opts(SecondsFormat::Millis, true)).unwrap_or_default();
+    let time = rfc3339_millis(UNIX_EPOCH + Duration::from_millis(*time_ms));
     let outcome = if refused.is_empty() { "done" } else { "refused" };
     let data = json!({
         "time": time, "caller": caller, "address": address, "action": action, "name": name, "detail": detail,

@@ -352,9 +352,8 @@ impl TopicRow {
     }
 }
 
-/// Writes an age such as `7days`. Programs depend on this form.
 fn age_as_json<S: Serializer>(age: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
-    age.map(|age| humantime::format_duration(age).to_string()).serialize(serializer)
+    age.map(duration_text).serialize(serializer)
 }
 
 impl RetentionRow {

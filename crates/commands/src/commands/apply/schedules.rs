@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_client::{Client, ClientError, Reason, ScheduleSpec, Timing};
+use quorate_client::{Client, ClientError, Reason, ScheduleSpec};
 use serde::Deserialize;
 
 use super::plan::{Operation, Settings as SettingTexts, Step, unchangeable};
@@ -29,17 +29,9 @@ pub(super) struct DeclaredSchedule {
     paused: Option<bool>,
 }
 
-/// Writes a long interval in months and years, unlike `schedule get`. Programs depend on this form in the JSON output.
-fn timing_setting(timing: &Timing) -> String {
-    match timing {
-        Timing::Every(interval) => format!("every {}", humantime::format_duration(*interval)),
-        other => timing_text(other),
-    }
-}
-
 fn setting_texts(spec: &ScheduleSpec) -> SettingTexts {
     vec![
-        ("timing", timing_setting(&spec.timing)),
+        ("timing", timing_text(&spec.timing)),
         ("data", String::from_utf8_lossy(&spec.data).into_owned()),
         ("attributes", pairs(&spec.attributes)),
         ("priority", spec.priority.to_string()),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use quorate_client::{MessageState, MessageStatus, Messages, UnknownReason};
+use quorate_model::period::duration_text;
 use serde::Serialize;
 
 use crate::commands::schedule::shown;
@@ -114,9 +115,7 @@ impl Delivery {
             notice!("{explanation}");
         }
         match wait.filter(|_| !status.has_ended()) {
-            Some(wait) => {
-                Err(Failure::new(format!("the message hasn't ended within {}", humantime::format_duration(wait))))
-            }
+            Some(wait) => Err(Failure::new(format!("the message hasn't ended within {}", duration_text(wait)))),
             None => Ok(()),
         }
     }

@@ -5,15 +5,13 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, ValueEnum, value_parser};
 use quorate_client::{Missed, ScheduleSpec, Timing};
 use quorate_model::limits::MISSED_OCCURRENCES_MAX;
-use quorate_model::period::parse_duration;
+use quorate_model::period::{duration_text, parse_duration};
 use serde::Deserialize;
 
 use crate::values::{pair, time};
 
 /// The attribute that names the handler of a task.
 const TASK: &str = "task";
-
-const DAY_SECONDS: u64 = 86_400;
 
 /// The value of `--start`: the first occurrence of an interval, or `None` to remove a start that was set before.
 #[derive(Clone, Copy, Debug)]
@@ -166,22 +164,11 @@ pub(crate) fn timing_text(timing: &Timing) -> String {
         Timing::Cron { expression, time_zone } => {
             format!("{} in {time_zone}", Vec::from_iter(expression.split_whitespace()).join(" "))
         }
-        Timing::Every(interval) => format!("every {}", interval_text(*interval)),
+        Timing::Every(interval) => format!("every {}", duration_text(*interval)),
         Timing::EveryFrom { interval, start } => {
-            format!("every {} from {}", interval_text(*interval), super::shown(*start))
+            format!("every {} from {}", duration_text(*interval), super::shown(*start))
         }
         other => format!("{other:?}"),
-    }
-}
-
-/// Formats an interval without months and years, because it doesn't follow the calendar.
-fn interval_text(interval: Duration) -> String {
-    let days = interval.as_secs() / DAY_SECONDS;
-    let rest = interval - Duration::from_secs(days * DAY_SECONDS);
-    match days {
-        0 | 1 => humantime::format_duration(interval).to_string(),
-        _ if rest.is_zero() => format!("{days}days"),
-        _ => format!("{days}days {}", humantime::format_duration(rest)),
     }
 }
 

@@ -2,7 +2,7 @@
 //! `exponential:1s..10m~50%` with explicit jitter, `list:1s,5s,30s`.
 
 use quorate_client::RetryPolicy;
-use quorate_model::period::parse_duration;
+use quorate_model::period::{duration_text, parse_duration};
 use std::time::Duration;
 
 const FORMS: &str =
@@ -55,7 +55,7 @@ pub(crate) fn text(policy: &RetryPolicy) -> String {
 
 /// Formats a duration without spaces.
 pub(super) fn written(duration: Duration) -> String {
-    humantime::format_duration(duration).to_string().replace(' ', "")
+    duration_text(duration).replace(' ', "")
 }
 
 fn parts<'a>(text: &'a str, separator: &str) -> Result<(&'a str, &'a str), String> {
