@@ -13,6 +13,7 @@ use browser::{Browser, ENTER, TAB};
 
 mod backlogs;
 mod browser;
+mod forms;
 mod groups;
 mod last_runs;
 mod message_states;

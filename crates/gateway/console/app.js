@@ -31,6 +31,7 @@ import { address } from "./router.js";
 import { cluster, startPolling } from "./state/cluster.js";
 import { Dialogs } from "./ui/dialog.js";
 import { ErrorBox, Header, Loading } from "./ui/parts.js";
+import { keepScrollPositions } from "./ui/scroll.js";
 import { Sidebar } from "./ui/sidebar.js";
 
 /** The pages of each section, by the number of names that follow it in the path. A further part selects a tab. */
@@ -113,6 +114,7 @@ function otherNodes() {
 }
 
 const draw = () => render(html`<${App} />`, /** @type {HTMLElement} */ (document.getElementById("app")));
+keepScrollPositions();
 addEventListener("hashchange", draw);
 addEventListener("themechange", draw);
 draw();

@@ -109,13 +109,15 @@ export function exactDuration(text) {
 
 /**
  * @param {string} label
- * @param {string} text such as `90s`
+ * @param {string} text such as `90s` or `1h30m`
  * @returns {number} seconds
  */
 export function parseDuration(label, text) {
-  const [, number, unit] = text.trim().match(/^(\d+(?:\.\d+)?) *(ms|s|m|min|h|d)$/) ?? [];
-  if (!number) throw new Error(`${label}: "${text}" isn't a duration such as 30s, 5m or 2h.`);
-  return Number(number) * (unit === "ms" ? 0.001 : (DURATION_UNITS.find(([it]) => it === unit[0])?.[1] ?? 1));
+  const part = /(\d+(?:\.\d+)?) *(ms|min|[smhdw])(?![a-z]) */g;
+  const parts = [...text.matchAll(part)];
+  if (parts.length === 0 || text.replace(part, "").trim())
+    throw new Error(`${label}: "${text}" isn't a duration such as 30s, 5m or 1h30m.`);
+  return sum(parts, ([, number, unit]) => Number(number) * unitLength(unit));
 }
 
 /**
@@ -202,17 +204,20 @@ export const pairLines = (map) =>
 
 /**
  * @param {string} label
- * @param {string} text one `key=value` a line
+ * @param {string} text one `key=value` or `key = value` a line
  */
 export function parsePairs(label, text) {
-  const lines = text.split("\n").filter((line) => line.trim());
-  return Object.fromEntries(
-    lines.map((line) => {
-      const at = line.indexOf("=");
-      if (at < 1) throw new Error(`${label}: the line "${line}" must have the form key=value.`);
-      return [line.slice(0, at).trim(), line.slice(at + 1)];
-    }),
-  );
+  /** @type {Map<string, string>} */
+  const pairs = new Map();
+  for (const line of text.split("\n").filter((it) => it.trim())) {
+    const at = line.indexOf("=");
+    const [key, value] = [line.slice(0, at).trim(), line.slice(at + 1)];
+    if (at < 0 || !key) throw new Error(`${label}: the line "${line}" must have the form key=value.`);
+    if (pairs.has(key)) throw new Error(`${label}: two lines have the key "${key}".`);
+    // Without a blank before the sign, those after it belong to the value, so that a stored value survives an edit.
+    pairs.set(key, /\s/.test(line[at - 1]) ? value.trim() : value);
+  }
+  return Object.fromEntries(pairs);
 }
 
 /**

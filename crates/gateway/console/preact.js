@@ -1,10 +1,11 @@
-// Exports the vendored Preact and htm. They are loaded as classic scripts, because their modules need an import map,
-// which is an inline script.
+// Exports the vendored Preact and htm. With absolute paths, the type checker takes globals.d.ts for the minified files.
 
+import * as hooks from "/console/vendor/preact/hooks.mjs";
+import * as preact from "/console/vendor/preact/preact.mjs";
 import { withoutReordering } from "./format.js";
 
 export const { render } = preact;
-export const { useEffect, useErrorBoundary, useLayoutEffect, useMemo, useRef, useState } = preactHooks;
+export const { useEffect, useErrorBoundary, useLayoutEffect, useMemo, useRef, useState } = hooks;
 
 /**
  * Clients choose data, keys, errors and the names of groups. None of them may reverse the text on a page.

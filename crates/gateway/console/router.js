@@ -24,15 +24,23 @@ function decode(segment) {
 }
 
 /**
- * Changes query parameters without adding to the history. Empty values are removed.
+ * The current address with changed query parameters. Empty values are removed.
  * @param {Record<string, string>} changes
  */
-export function setQuery(changes) {
+export function hrefWith(changes) {
   const { path, query } = address();
   for (const [name, value] of Object.entries(changes)) {
     if (value) query.set(name, value);
     else query.delete(name);
   }
-  history.replaceState(null, "", href(...path) + (String(query) ? `?${query}` : ""));
+  return href(...path) + (String(query) ? `?${query}` : "");
+}
+
+/**
+ * Changes query parameters without adding to the history.
+ * @param {Record<string, string>} changes
+ */
+export function setQuery(changes) {
+  history.replaceState(history.state, "", hrefWith(changes));
   dispatchEvent(new Event("hashchange"));
 }

@@ -91,13 +91,15 @@ const FILES: &[(&str, &str)] = embedded![
     "ui/message-status.js",
     "ui/parts.js",
     "ui/polling.js",
+    "ui/scroll.js",
+    "ui/search-form.js",
     "ui/sidebar.js",
     "ui/table.js",
     "vendor/htm/LICENSE",
     "vendor/htm/htm.umd.js",
     "vendor/preact/LICENSE",
-    "vendor/preact/hooks.umd.js",
-    "vendor/preact/preact.umd.js",
+    "vendor/preact/hooks.mjs",
+    "vendor/preact/preact.mjs",
     "vendor/uplot/LICENSE",
     "vendor/uplot/uPlot.iife.min.js",
     "vendor/uplot/uPlot.min.css",
@@ -113,7 +115,7 @@ fn media_type(name: &str) -> &'static str {
     match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
-        Some("js") => "text/javascript; charset=utf-8",
+        Some("js" | "mjs") => "text/javascript; charset=utf-8",
         Some("svg") => "image/svg+xml",
         _ => "text/plain; charset=utf-8",
     }
@@ -154,7 +156,7 @@ mod tests {
             let name = path.strip_prefix(&root).unwrap().to_str().unwrap();
             if path.is_dir() {
                 paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
-            } else if [".js", ".css", ".svg", "LICENSE"].iter().any(|ending| name.ends_with(ending)) {
+            } else if [".js", ".mjs", ".css", ".svg", "LICENSE"].iter().any(|ending| name.ends_with(ending)) {
                 assert!(file(&Method::GET, &format!("/console/{name}")).is_some(), "add {name} to FILES");
             }
         }

@@ -66,6 +66,8 @@ fn one_dead_letter_of_two_is_redriven(cluster: &Cluster, browser: &Browser) {
     }
     browser.visit("dead-letters/dead");
     browser.wait_for_column(7, &["Redrive one", "Redrive one"]);
+    let cell = |column: u8| format!("document.querySelector('td:nth-child({column})').getBoundingClientRect()");
+    assert_eq!(browser.evaluate(&format!("{}.left >= {}.right - 1", cell(7), cell(6))), true, "the button covers text");
     browser.submit("Redrive one", &[], "Redrive");
     browser.wait_for("1 dead letter redriven");
     browser.press("Close");
@@ -131,6 +133,8 @@ fn without_a_majority_the_console_shows_backlogs_and_dead_letters_as_unknown() {
     cluster.line("dev kill 3").ok();
     browser.wait_for_tile("Dead letters", "unknown");
     browser.wait_for_tile("Backlog", "unknown");
+    browser.visit("dead-letters/dead");
+    browser.wait_until("/are unknown|Nothing found so far/.test(document.querySelector('.empty').textContent)");
     browser.visit("groups");
     browser.wait_for("Not all consumer groups are known");
     browser.wait_until(ONE_BANNER);

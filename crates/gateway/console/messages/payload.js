@@ -117,6 +117,7 @@ function BlobNotice({ message }) {
     title: "Download the blob",
     text: `It has ${size(bytes)}. \`quorate blob get ${id}\` also checks its SHA-256.`,
     submit: "Download",
+    isStoppable: true,
     run: async (_values, { signal }) => download(`${id}.blob`, await fetchBlob(id, signal)),
   };
   return html`

@@ -48,8 +48,11 @@ export function useScan(topic, search, isLive, inputs) {
  * @param {Scan} scan
  * @param {string} text
  */
-export const emptyText = (scan, text) =>
-  scan.error || scan.isStopped ? "Nothing found so far." : scan.isLoaded && !scan.isBusy ? text : "Searching…";
+export function emptyText(scan, text) {
+  if (scan.error || scan.isStopped) return "Nothing found so far.";
+  if (!scan.isLoaded || scan.isBusy) return "Searching…";
+  return scan.unavailable.length > 0 ? "The messages are unknown while partitions are unavailable." : text;
+}
 
 /** @param {{scan: Scan}} props */
 export function ScanStatus({ scan }) {

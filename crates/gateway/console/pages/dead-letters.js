@@ -55,12 +55,16 @@ function attributeColumn(title, attribute, page) {
 
 /** @type {import("../ui/table.js").Column<Json>[]} */
 const LETTER_COLUMNS = [
-  PUBLISHED_COLUMN,
+  { ...PUBLISHED_COLUMN, style: "folded-time" },
   { ...attributeColumn("Last error", "last_error"), style: "wrapped" },
-  attributeColumn("Topic", "source_topic", "topics"),
-  attributeColumn("Subscription", "subscription", "subscriptions"),
+  { ...attributeColumn("Topic", "source_topic", "topics"), style: "folded" },
+  { ...attributeColumn("Subscription", "subscription", "subscriptions"), style: "folded" },
   { ...attributeColumn("Attempts", "attempts"), style: "number" },
-  { title: "Last failed", value: (it) => time(Number(it.attributes["quorate.last_returned_ms"])) },
+  {
+    title: "Last failed",
+    value: (it) => time(Number(it.attributes["quorate.last_returned_ms"])),
+    style: "folded-time",
+  },
 ];
 
 /**
@@ -113,6 +117,7 @@ export function redriveAll(topic) {
       },
     ],
     submit: "Redrive",
+    isStoppable: true,
     run: ({ subscription, filter }, task) => runRedrive(subscription ? [subscription] : names, { filter }, task),
   };
 }
@@ -141,7 +146,7 @@ function Letters({ topic }) {
   };
   return html`
     <${Card}>
-      <${Table} columns=${[...LETTER_COLUMNS, { title: "", cell: action, style: "pinned" }]} rows=${scan.messages}
+      <${Table} columns=${[...LETTER_COLUMNS, { title: "", cell: action, style: "buttons" }]} rows=${scan.messages}
         rowKey=${messageKey} empty=${emptyText(scan, "There are no dead letters.")} />
       <${ScanStatus} scan=${scan} />
     <//>`;

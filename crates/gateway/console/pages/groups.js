@@ -10,7 +10,7 @@ import { describe, figure } from "../state/figures.js";
 import { oneLinePerCause, useDiagnosis } from "../state/findings.js";
 import { Group } from "../state/resources.js";
 import { Action } from "../ui/dialog.js";
-import { forecastTile } from "../ui/forecast.js";
+import { catchUpTile, forecastTile } from "../ui/forecast.js";
 import { Card, ErrorBox, Header, Loading, Tiles, badge, link } from "../ui/parts.js";
 import { usePolled } from "../ui/polling.js";
 import { Listing, Table, measured, numeric, select } from "../ui/table.js";
@@ -118,7 +118,7 @@ export function GroupPage({ name }) {
   const lagTiles = [
     ["Lag", describe(backlog), isPartial && `without ${counted(unreachable, "unavailable partition")}`],
     ["Oldest", describe(oldest, duration), "not committed"],
-    forecastTile("Caught up in", group.caught_up_in),
+    catchUpTile(group.caught_up_in, isEmpty && Boolean(backlog.value)),
     forecastTile("Loses messages in", group.loses_messages_in),
   ];
   const tiles = [

@@ -15,8 +15,8 @@ const LABELS = { age: "Retention by age", bytes: "Retention by size", messages: 
  */
 export const retentionFields = ({ age, bytes, messages }) => [
   field("age", exactDuration(age), "Also removes unprocessed messages."),
-  field("bytes", exactSize(bytes), "Per partition, such as `10GB`."),
-  field("messages", String(messages ?? ""), "Messages per partition."),
+  field("bytes", exactSize(bytes), "Per partition, such as `10GB`. Approximate."),
+  field("messages", String(messages ?? ""), "Messages per partition. Approximate: more may stay for a while."),
 ];
 
 /**

@@ -64,6 +64,7 @@ const intervention = (target, { next, position }, verb) => ({
   fields: [{ name: "reason", label: "Reason", required: true, hint: "It is stored with the saga." }],
   submit: verb === "skip" ? "Skip" : "Retry",
   danger: verb === "skip",
+  isStoppable: true,
   async run({ reason }, { report, signal }) {
     while (!signal.aborted) {
       try {

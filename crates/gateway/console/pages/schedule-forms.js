@@ -340,19 +340,15 @@ export const pauseOrResumeSchedule = (name, isPaused) => ({
  * @param {Json} schedule
  * @returns {Form}
  */
-export function runSchedule({ name, topic }) {
-  // With the same id, another press after a timeout publishes no second message.
-  const body = { request_id: crypto.getRandomValues(new Uint32Array(4)).join("-") };
-  return {
-    title: `Run ${name} now`,
-    text: `This publishes its message to ${topic} once more, with your permissions. The next times stay.`,
-    submit: "Run",
-    async run() {
-      const { message_id: id } = await request(path`schedules/${name}:run`, { body });
-      return html`Published as ${link("messages", id)}.`;
-    },
-  };
-}
+export const runSchedule = ({ name, topic }) => ({
+  title: `Run ${name} now`,
+  text: `This publishes its message to ${topic} once more, with your permissions. The next times stay.`,
+  submit: "Run",
+  async run(_values, { requestId }) {
+    const { message_id: id } = await request(path`schedules/${name}:run`, { body: { request_id: requestId } });
+    return html`Published as ${link("messages", id)}.`;
+  },
+});
 
 /**
  * @param {string} name

@@ -6,11 +6,12 @@ import { counted, size, time } from "../format.js";
 import { bytesOf } from "../messages/binary.js";
 import { useDecoding } from "../messages/decoding.js";
 import { Payload, preview } from "../messages/payload.js";
-import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "../preact.js";
-import { address, href, setQuery } from "../router.js";
+import { html, useEffect, useMemo, useState } from "../preact.js";
+import { address, href } from "../router.js";
 import { can } from "../state/caller.js";
 import { Action } from "../ui/dialog.js";
 import { Card, ErrorBox, Facts, Loading, code, link } from "../ui/parts.js";
+import { SearchForm } from "../ui/search-form.js";
 import { Table } from "../ui/table.js";
 import { deleteForm, editForm } from "./store-forms.js";
 
@@ -124,26 +125,17 @@ export function StoreValues({ topic: { name, settings } }) {
     addEventListener("messageschange", reload);
     return () => removeEventListener("messageschange", reload);
   }, []);
-  // The fields follow a link to another key, even if the user has typed in them.
-  const form = useRef(/** @type {HTMLFormElement | null} */ (null));
-  useLayoutEffect(() => form.current?.reset(), [prefix, key]);
   if (!can("topics.read", name))
     return html`<${Card}><p class="empty">Seeing the values needs the role reader on ${name}.</p><//>`;
-  const onSubmit = (/** @type {Event} */ event) => {
-    event.preventDefault();
-    const fields = new FormData(/** @type {HTMLFormElement} */ (event.currentTarget));
-    setQuery({ prefix: String(fields.get("prefix")), key: String(fields.get("key")) });
-    reload();
-  };
   const search = JSON.stringify([settings.topic_id, prefix, key]);
   return html`
     <${Card}>
-      <form ref=${form} class="toolbar search" onSubmit=${onSubmit}>
+      <${SearchForm} values=${[prefix, key]} onRepeat=${reload}>
         <label><span>Prefix</span><input name="prefix" defaultValue=${prefix} spellcheck=${false} /></label>
         <label><span>Exact key</span><input name="key" defaultValue=${key} spellcheck=${false} /></label>
         <button>Load</button>
         ${(prefix || key) && html`<a class="button" href=${href("topics", name, "values")}>All keys</a>`}
-      </form>
+      <//>
       ${key ? html`<${OneValue} key=${search} store=${name} name=${key} version=${version} />`
         : html`<${ValueList} key=${search} store=${name} prefix=${prefix} version=${version} />`}
     <//>`;

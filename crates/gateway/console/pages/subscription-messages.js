@@ -13,6 +13,7 @@ import { cluster } from "../state/cluster.js";
 import { Action } from "../ui/dialog.js";
 import { STATE_COLUMN, STATE_LEVELS, attemptColumns, whyUnknown } from "../ui/message-status.js";
 import { Card, ErrorBox } from "../ui/parts.js";
+import { SearchForm } from "../ui/search-form.js";
 import { Table } from "../ui/table.js";
 import { PUBLISHED_COLUMN, messageKey } from "./topic-messages.js";
 
@@ -107,7 +108,7 @@ function MessageList({ selection }) {
   const empty = token || error ? "Nothing found so far." : none;
   const order = selection.newestFirst ? "the newest first" : "by partition, the oldest first";
   return html`
-    <${Table} columns=${[...COLUMNS, { title: "", cell: action, style: "pinned" }]} rows=${messages}
+    <${Table} columns=${[...COLUMNS, { title: "", cell: action, style: "buttons" }]} rows=${messages}
       rowKey=${messageKey} empty=${isLoading ? "Searching…" : empty} />
     <${ErrorBox} error=${error} />
     ${(messages.length > 0 || token) && html`
@@ -126,15 +127,10 @@ export function SubscriptionMessages({ subscription: { name, settings } }) {
   const [loads, setLoads] = useState(0);
   if (!can("topics.read", settings.topic))
     return html`<${Card}><p class="empty">Seeing the messages needs the role reader on ${settings.topic}.</p><//>`;
-  const onSubmit = (/** @type {Event} */ event) => {
-    event.preventDefault();
-    setQuery({ since: String(new FormData(/** @type {HTMLFormElement} */ (event.currentTarget)).get("since")) });
-    setLoads(loads + 1);
-  };
   const selection = { topic: settings.topic, subscription: name, state, since, newestFirst };
   return html`
     <${Card}>
-      <form class="toolbar search" onSubmit=${onSubmit}>
+      <${SearchForm} values=${[since]} onRepeat=${() => setLoads(loads + 1)}>
         <div class="segments" role="group" aria-label="State">
           ${["", ...STATE_LEVELS.keys()].map((it) => html`<button type="button" aria-pressed=${it === state}
             onClick=${() => setQuery({ state: it })}>${it || "all"}</button>`)}
@@ -147,7 +143,7 @@ export function SubscriptionMessages({ subscription: { name, settings } }) {
         <label class="time"><span>Published since</span>
           <input name="since" type="datetime-local" defaultValue=${since} /></label>
         <button>Load</button>
-      </form>
+      <//>
       <${MessageList} key=${JSON.stringify([selection, loads])} selection=${selection} />
     <//>`;
 }

@@ -8,7 +8,7 @@ import { cluster } from "../state/cluster.js";
 import { describe, figure } from "../state/figures.js";
 import { useDiagnosis } from "../state/findings.js";
 import { Action } from "../ui/dialog.js";
-import { forecastTile } from "../ui/forecast.js";
+import { catchUpTile, forecastTile } from "../ui/forecast.js";
 import { Card, Facts, Header, Tabs, Tiles, code, joined, link } from "../ui/parts.js";
 import { PUSH_FORMATS } from "./delivery-fields.js";
 import { MissingPage } from "./missing.js";
@@ -43,10 +43,11 @@ export function SubscriptionPage({ name, tab = "" }) {
     troubleBadges(numbers),
   ];
   const shown = (/** @type {string} */ field) => describe(subscription.figure(field));
+  const isUnattended = subscription.consumers() === "none" && numbers?.backlog_messages > numbers?.scheduled_messages;
   const backlogTiles = [
     ["Backlog", describe(subscription.backlog), `${shown("in_flight_messages")} in flight`],
     ["Oldest", describe(subscription.oldest, duration), "of the messages that are due"],
-    forecastTile("Caught up in", numbers?.caught_up_in),
+    catchUpTile(numbers?.caught_up_in, isUnattended),
     forecastTile("Loses messages in", numbers?.loses_messages_in),
   ];
   const scheduled = figure(numbers?.scheduled_messages, Boolean(subscription.backlog.mayBeHigher), numbers?.accuracy);

@@ -312,7 +312,7 @@ export const publishMessage = ({ name }) => ({
     { name: "delay", label: "Delay", half: true, hint: "Such as `30s` or `2h`." },
   ],
   submit: "Publish",
-  async run({ data, encoding, key, attributes, priority, delay }) {
+  async run({ data, encoding, key, attributes, priority, delay }, { requestId }) {
     const deliverAt = delay.trim()
       ? new Date(Date.now() + 1000 * parseDuration("Delay", delay)).toISOString()
       : undefined;
@@ -322,6 +322,7 @@ export const publishMessage = ({ name }) => ({
       attributes: parsePairs("Attributes", attributes),
       priority: Number(priority),
       deliver_at: deliverAt,
+      deduplication_id: requestId,
     };
     const { results } = await request(path`topics/${name}:publish`, { body: { messages: [message] } });
     const { message_id: id, partition, offset } = results[0].published;

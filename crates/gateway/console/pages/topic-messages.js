@@ -9,6 +9,7 @@ import { ScanStatus, emptyText, useScan } from "../messages/results.js";
 import { html, useState } from "../preact.js";
 import { address, href, setQuery } from "../router.js";
 import { Card } from "../ui/parts.js";
+import { SearchForm } from "../ui/search-form.js";
 import { Table } from "../ui/table.js";
 
 /** @type {import("../ui/table.js").Column<Json>} */
@@ -67,22 +68,10 @@ export function TopicMessages({ topic }) {
     topic.settings.topic_id,
   ]);
   useDecoding(scan.messages);
-  const onSubmit = (/** @type {Event} */ event) => {
-    event.preventDefault();
-    setQuery(
-      Object.fromEntries(
-        [...new FormData(/** @type {HTMLFormElement} */ (event.currentTarget))].map(([name, value]) => [
-          name,
-          String(value),
-        ]),
-      ),
-    );
-    setSearches(searches + 1);
-  };
   const isSearch = text || filter || key || before || partition;
   return html`
     <${Card}>
-      <form class="toolbar search" onSubmit=${onSubmit}>
+      <${SearchForm} values=${[text, filter, key, before, partition]} onRepeat=${() => setSearches(searches + 1)}>
         <label><span>Contains</span><input name="text" defaultValue=${text} /></label>
         <label class="grow"><span>Filter</span>
           <input name="filter" defaultValue=${filter} spellcheck=${false} placeholder="json.total > 100" /></label>
@@ -94,7 +83,7 @@ export function TopicMessages({ topic }) {
         <button>Search</button>
         ${!before && html`<button type="button" class="live" aria-pressed=${isLive}
           onClick=${() => setQuery({ live: isLive ? "" : "1" })}>Live</button>`}
-      </form>
+      <//>
       <${Table} columns=${COLUMNS} rows=${scan.messages} rowKey=${messageKey} empty=${emptyText(scan, isSearch
         ? "No message matches." : "The topic has no messages.")} />
       <${ScanStatus} scan=${scan} />

@@ -28,6 +28,7 @@ import { ErrorBox, withCode } from "./parts.js";
  * @property {Field[]} [fields]
  * @property {string} submit the button's label
  * @property {string} [dismiss] the label of the button that closes the form. Default: Cancel
+ * @property {boolean} [isStoppable] `run` follows the task's signal. Other forms can't be closed while it runs
  * @property {boolean} [danger] the change can't be undone
  * @property {string} [confirm] a name that the user must type
  * @property {(values: Record<string, string>) => View} [warning] what the change would destroy
@@ -45,6 +46,7 @@ import { ErrorBox, withCode } from "./parts.js";
  * @property {(progress: View) => void} report
  * @property {AbortSignal} signal aborts when the dialog closes
  * @property {boolean} isConfirmed whether the user has typed the name
+ * @property {string} requestId stays the same until a field changes, so the broker can recognise a second submission
  */
 
 /** How long the fields must stay unchanged before a loss is counted. */
@@ -130,7 +132,7 @@ function Dialog({ form }) {
     Object.fromEntries(fields.map((it) => [it.name, String(it.value ?? it.options?.[0][0] ?? "")])),
   );
   const [state, setState] = useState(
-    /** @type {{isBusy?: boolean, isDone?: boolean, output?: View, error?: unknown}} */ ({}),
+    /** @type {{isBusy?: boolean, isRunning?: boolean, isDone?: boolean, output?: View, error?: unknown}} */ ({}),
   );
   useLayoutEffect(() => dialog.current?.showModal(), []);
   useLayoutEffect(() => state.isDone && dialog.current?.querySelector("button")?.focus(), [state.isDone]);
@@ -148,6 +150,11 @@ function Dialog({ form }) {
   const asksName = Boolean(confirm && (warning || !(form.confirmsOnlyWarning || form.loss)));
   const isConfirmed = Boolean(confirm) && withoutReordering(values.confirm ?? "") === withoutReordering(confirm);
   const maySubmit = isConfirmed || !asksName;
+  // `crypto.randomUUID` would need HTTPS.
+  const requestId = useMemo(
+    () => crypto.getRandomValues(new Uint32Array(4)).join("-"),
+    fields.map((it) => values[it.name]),
+  );
   const onSubmit = async (/** @type {Event} */ event) => {
     event.preventDefault();
     if (state.isBusy || !maySubmit) return;
@@ -156,10 +163,12 @@ function Dialog({ form }) {
       // Messages may have arrived since the last count.
       if (form.loss && !isConfirmed && (await recount())) return setState({});
       if (abort.signal.aborted) return;
+      setState({ isBusy: true, isRunning: true });
       const output = await form.run(values, {
-        report: (progress) => setState({ isBusy: true, output: progress }),
+        report: (progress) => setState({ isBusy: true, isRunning: true, output: progress }),
         signal: abort.signal,
         isConfirmed,
+        requestId,
       });
       refresh();
       if (output) setState({ isDone: true, output });
@@ -181,7 +190,7 @@ function Dialog({ form }) {
     }
   };
   // The result of a check is about the earlier values.
-  useLayoutEffect(() => form.check && setState(({ isBusy, error }) => ({ isBusy, error })), [values]);
+  useLayoutEffect(() => form.check && setState((it) => ({ ...it, output: undefined })), [values]);
   const shown = fields.filter((it) => it.when?.(values) ?? true);
   const wrong = shown.find((it) => state.error instanceof Error && it.name === form.fieldOf?.(state.error));
   // In a long form, the wrong field or the result may be off the screen.
@@ -193,8 +202,10 @@ function Dialog({ form }) {
   const input = (/** @type {Field} */ it) => html`
     <${Input} key=${it.name} field=${it} value=${values[it.name] ?? ""} error=${it === wrong ? state.error : undefined}
       onInput=${(/** @type {string} */ value) => setValues((all) => ({ ...all, [it.name]: value }))} />`;
+  const isLocked = Boolean(state.isRunning && !form.isStoppable);
   return html`
-    <dialog ref=${dialog} onClose=${onClose} aria-labelledby="dialog-title">
+    <dialog ref=${dialog} onClose=${onClose} closedby=${isLocked ? "none" : "closerequest"}
+      aria-labelledby="dialog-title">
       <form onSubmit=${onSubmit}>
         <h2 id="dialog-title">${form.title}</h2>
         ${
@@ -208,7 +219,8 @@ function Dialog({ form }) {
         <div role="status">${state.output}</div>
         <${ErrorBox} error=${!wrong && state.error} />
         <footer>
-          <button type="button" onClick=${close}>${state.isDone ? "Close" : (form.dismiss ?? "Cancel")}</button>
+          <button type="button" onClick=${close} disabled=${isLocked}>
+            ${state.isDone ? "Close" : (form.dismiss ?? "Cancel")}</button>
           ${!state.isDone && form.check &&
             html`<button type="button" onClick=${onCheck}>${form.checkLabel ?? "Check"}</button>`}
           ${

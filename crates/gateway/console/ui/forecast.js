@@ -29,6 +29,14 @@ export const forecastTile = (label, forecast) => [
 ];
 
 /**
+ * The broker counts a backlog of a few seconds as caught up, because it expects its consumers to take it.
+ * @param {Json | undefined} forecast
+ * @param {boolean} isUnattended whether messages are due, and nobody consumes them
+ */
+export const catchUpTile = (forecast, isUnattended) =>
+  forecastTile("Caught up in", isUnattended && secondsOf(forecast?.time) === 0 ? {} : forecast);
+
+/**
  * @template T
  * @param {string} title
  * @param {(row: T) => Json | undefined} forecastOf

@@ -1,6 +1,7 @@
 // The navigation, the search for a name or a message id, the caller and the theme.
 
 import { credential, switchCredential } from "../api/client.js";
+import { getSchedule } from "../api/schedules.js";
 import { html, useEffect, useRef, useState } from "../preact.js";
 import { address, href, navigate } from "../router.js";
 import { can, canAny, identity } from "../state/caller.js";
@@ -8,6 +9,7 @@ import { cluster } from "../state/cluster.js";
 
 const THEME = "quorate.theme";
 const SUGGESTIONS_MAX = 12;
+const MESSAGE_ID = /^[0-9a-hjkmnp-tv-z]{8,}$/i;
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 
 /** Applies the chosen theme, or else the system's. */
@@ -35,7 +37,18 @@ const sections = () => [
   ["audit", "Audit log", "M3 2h10v12H3zM6 6h4M6 9h4", can("audit.read")],
 ];
 
-/** Opens a topic, a subscription, a consumer group, a schema or a message. The key `/` focuses it. */
+/**
+ * Opens a name that the console hasn't loaded: a schedule or a message. Any other text is searched in a list.
+ * @param {string} name
+ * @param {string} [similar] the page that has names which contain it
+ */
+async function openUnlisted(name, similar) {
+  if (await getSchedule(name).catch(() => undefined)) navigate("schedules", name);
+  else if (!similar && MESSAGE_ID.test(name)) navigate("messages", name);
+  else location.hash = `${href(similar ?? "topics")}?${new URLSearchParams({ q: name })}`;
+}
+
+/** Opens a topic, a subscription, a consumer group, a schema, a schedule or a message. The key `/` focuses it. */
 function GoTo() {
   const input = useRef(/** @type {HTMLInputElement | null} */ (null));
   const [text, setText] = useState("");
@@ -57,17 +70,16 @@ function GoTo() {
   const onSubmit = (/** @type {Event} */ event) => {
     event.preventDefault();
     if (!name) return;
-    const [exact, similar] = [found.find((it) => it.names.includes(name)), found.find((it) => it.names.length > 0)];
+    const exact = found.find((it) => it.names.includes(name));
     if (exact) navigate(exact.page, name);
-    else if (similar) location.hash = `${href(similar.page)}?${new URLSearchParams({ q: name })}`;
-    else navigate("messages", name);
+    else openUnlisted(name, found.find((it) => it.names.length > 0)?.page);
     setText("");
   };
   const onInput = (/** @type {{currentTarget: HTMLInputElement}} */ event) => setText(event.currentTarget.value);
   return html`
     <form role="search" onSubmit=${onSubmit}>
       <input ref=${input} name="goto" list="names" autocomplete="off" value=${text} onInput=${onInput}
-        placeholder="Name or message id" aria-label="Go to a topic, subscription, group, schema or message"
+        placeholder="Name or message id" aria-label="Go to a topic, subscription, group, schema, schedule or message"
         aria-keyshortcuts="/" />
       <datalist id="names">${found.flatMap((it) => it.names).slice(0, SUGGESTIONS_MAX).map((it) =>
         html`<option value=${it} />`)}</datalist>

@@ -61,6 +61,9 @@ const ANALYTICS_BREAK_SECONDS: u64 = 25;
 /// Consumers wait this long for a leader, so that the shop continues after the user has stopped nodes.
 const OUTAGE_MAX: Duration = Duration::from_secs(86_400);
 
+/// A customer renews an expired card this long after the order, so that a redrive of its dead letter succeeds.
+const CARD_RENEWAL: Duration = Duration::from_secs(10);
+
 /// The saga whose refund always fails.
 const STUCK_SAGA: &str = "checkout-1";
 
@@ -203,7 +206,7 @@ async fn consume(client: &Client, subscription: &'static str, payments: &Arc<Pub
 
 async fn bill(payments: &Publisher, message: &ReceivedMessage) -> Result<(), String> {
     let order: Order = message.json().map_err(|error| error.to_string())?;
-    if order.card_expired {
+    if order.card_expired && message.publish_time().elapsed().unwrap_or_default() < CARD_RENEWAL {
         return Err(format!("the card of {} has expired", order.customer));
     }
     let payment = serde_json::json!({ "order_id": order.order_id, "paid_cents": order.total_cents });
