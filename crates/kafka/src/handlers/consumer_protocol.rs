@@ -106,9 +106,9 @@ fn code(error: &HeartbeatError) -> ErrorCode {
         HeartbeatError::Refused(HeartbeatRefused::TooManyMembers | HeartbeatRefused::TooLarge(_)) => {
             ErrorCode::GROUP_MAX_SIZE_REACHED
         }
-        // The id belongs to a group of another protocol. Kafka answers with this code when it may not convert a classic
-        // group.
-        HeartbeatError::Rejected(GroupRejected::OtherProtocol) => ErrorCode::GROUP_ID_NOT_FOUND,
+        // The group still has classic members. The client retries until they have left, so a rolling switch works.
+        HeartbeatError::Rejected(GroupRejected::OtherProtocol) => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
+        HeartbeatError::Rejected(GroupRejected::NotFound) => ErrorCode::GROUP_ID_NOT_FOUND,
         HeartbeatError::Rejected(_) => ErrorCode::COORDINATOR_NOT_AVAILABLE,
         HeartbeatError::TopicDenied(_) => ErrorCode::TOPIC_AUTHORIZATION_FAILED,
         HeartbeatError::InvalidRegex(_) => ErrorCode::INVALID_REGULAR_EXPRESSION,

@@ -215,7 +215,7 @@ async fn a_coordinator_checks_heartbeats_follows_topics_and_removes_stalled_memb
     assert_eq!(client.call(3, &classic).await.unwrap().error_code, ErrorCode::INCONSISTENT_GROUP_PROTOCOL);
     assert_eq!(assigned(&send(&mut client, &beat("g", &named, -1)).await), (-1, None));
     assert_eq!(client.call(3, &classic).await.unwrap().error_code, ErrorCode::NONE);
-    assert_eq!(send(&mut client, &join("g", "a")).await.error_code, ErrorCode::GROUP_ID_NOT_FOUND);
+    assert_eq!(client.call(1, &join("g", "a")).await.unwrap().error_code, ErrorCode::COORDINATOR_LOAD_IN_PROGRESS);
 
     // A member that doesn't revoke in time loses all its partitions, and can't commit.
     send(&mut client, &Heartbeat { rebalance_timeout_ms: 1, ..join("slow", "a") }).await;

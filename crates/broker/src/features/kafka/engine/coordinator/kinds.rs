@@ -54,12 +54,12 @@ impl LedCoordinator {
     pub(super) fn refusal_for_kind(&self, command: &CoordinatorCommand) -> Option<CoordinatorReply> {
         let refusal = |id: &str| self.check_kind(id, GroupKind::Consumer).err();
         match command {
-            // Kafka answers a commit for a share group as if the group were missing.
+            // Kafka answers a commit or a heartbeat for a share group as if the group were missing.
             CoordinatorCommand::Group(GroupCommand::Commit(commit)) => {
                 refusal(&commit.group).map(|_| CoordinatorReply::Group(Err(GroupRejected::NotFound)))
             }
             CoordinatorCommand::Consumer(ConsumerCommand::Change { group, .. }) => {
-                refusal(group).map(|rejected| CoordinatorReply::Consumer(Err(rejected)))
+                refusal(group).map(|_| CoordinatorReply::Consumer(Err(GroupRejected::NotFound)))
             }
             CoordinatorCommand::Transaction(TransactionCommand::CommitOffsets { commit, .. }) => {
                 refusal(&commit.group).map(|rejected| CoordinatorReply::Transaction(Err(Refusal::Group(rejected))))
