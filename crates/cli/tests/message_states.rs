@@ -169,12 +169,16 @@ fn a_sender_may_ask_about_and_cancel_only_its_own_tasks() {
     {
         teams.by("b.lead", line).ok();
     }
-    teams.by("b.lead", "access grant key:a.lead publisher --on b.tasks").ok();
+    let granted = teams.by("b.lead", "access grant key:a.lead publisher --on b.tasks").ok();
+    assert!(!granted.err.contains("no key"), "b.lead can't see the other team's keys: {}", granted.err);
     let [own, other] = ["a.lead", "b.lead"].map(|key| id(teams.by(key, "pub b.tasks {} -H task=mail -o json")));
+    let shown = teams.by("b.lead", &format!("message get {own}")).ok().text().to_owned();
+    assert!(shown.contains("publisher  key:a.lead\n") && shown.contains("attribute  task=mail\n"), "{shown}");
     let ask = |command: &str, id: &str| teams.by("a.lead", &format!("message {command} {id}"));
     for command in ["status", "cancel"] {
         ask(command, &own).ok();
         ask(command, &other).fails(1, &["PERMISSION_DENIED"]);
+        ask(command, "nonsense").fails(1, &["INVALID_ARGUMENT", "the id of a message"]);
         ask(&format!("{command} --subscription b.audit"), &own).fails(1, &["PERMISSION_DENIED"]);
     }
     teams.by("a.lead", "message ls --subscription b.task.mail").fails(1, &["PERMISSION_DENIED"]);

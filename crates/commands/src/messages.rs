@@ -3,7 +3,7 @@
 use crate::failure::Failure;
 use crate::output::Format;
 use crate::terminal::{escape, escape_json, write_raw};
-use crate::values::counted;
+use crate::values::{counted, shown_time};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_client::{Delivery, ReceivedMessage};
@@ -88,6 +88,29 @@ impl<'a> Row<'a> {
 /// Prints a message on one line of standard output, through `out`. JSON includes its publisher and envelope.
 pub(crate) fn write_message(out: &mut impl Write, message: &ReceivedMessage, format: Format) -> Result<(), Failure> {
     write_with(out, message, None, format)
+}
+
+/// Like [`write_message`], but text has the message's other fields on further lines.
+pub(crate) fn write_whole(out: &mut impl Write, message: &ReceivedMessage, format: Format) -> Result<(), Failure> {
+    write_message(out, message, format)?;
+    if !matches!(format, Format::Text) {
+        return Ok(());
+    }
+    let fields = [
+        ("topic", Some(message.topic.to_string())),
+        ("published", Some(shown_time(message.publish_time_ms))),
+        ("publisher", message.publisher_id.as_deref().map(str::to_owned)),
+        ("priority", (message.priority > 0).then(|| message.priority.to_string())),
+        ("due", message.deliver_at_ms.map(shown_time)),
+        ("expires", message.expire_at_ms.map(shown_time)),
+    ];
+    let attributes = message.attributes.iter().map(|(key, value)| ("attribute", Some(format!("{key}={value}"))));
+    for (name, value) in fields.into_iter().chain(attributes) {
+        if let Some(value) = value {
+            writeln!(out, "  {name:11}{}", escape(&value))?;
+        }
+    }
+    Ok(())
 }
 
 /// Like [`write_message`], for a message with its state in a subscription. Text begins with the name in `state`, and

@@ -334,6 +334,10 @@ impl From<Refusal> for ApiError {
             On::Name(name) | On::Attached { name, .. } => {
                 denied(format!("{caller} lacks {permission} on {name:?}. {}", grant(&name))).with("name", &name)
             }
+            // No grant would help with a text that isn't an id.
+            On::Message { id, .. } | On::Task { id, .. } if !id.is_empty() && MessageId::parse(&id).is_err() => {
+                ApiError::invalid(Reason::InvalidArgument, "message_id", &id, "the id of a message")
+            }
             On::Message { id, .. } => {
                 denied(format!("{caller} lacks {permission} on the topic of message {id}. {}", grant("TOPIC")))
                     .with("message_id", &id)

@@ -310,7 +310,11 @@ impl Create {
 /// Prints a note if a caller names an API key that doesn't exist: the name may be misspelt.
 pub(crate) async fn note_unknown_key(access: &Access, caller: &str) {
     let Some(name) = caller.strip_prefix("key:") else { return };
-    // A caller who may not list the keys gets no note.
+    // In a closed cluster, a team sees only its own keys.
+    let Ok(own) = access.who_am_i().await else { return };
+    if own.mode == Some(AccessMode::Closed) && own.grants.iter().all(|grant| grant.pattern != "*") {
+        return;
+    }
     if access.get().await.is_ok_and(|settings| settings.keys.iter().all(|key| key.name != name)) {
         notice!("note: there is no key {name} yet; `quorate access key create {name}` makes it");
     }

@@ -123,7 +123,7 @@ impl MessageCommand {
         match self {
             MessageCommand::Get { message_id } => {
                 let message = client.get(message_id).await?;
-                messages::write_message(&mut io::stdout(), &message, output.format)
+                messages::write_whole(&mut io::stdout(), &message, output.format)
             }
             MessageCommand::Status { delivery, wait } => delivery.status(&client, *wait, output).await,
             MessageCommand::Cancel { delivery, even_if_running } => {

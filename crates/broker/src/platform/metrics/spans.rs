@@ -93,6 +93,7 @@ impl Drop for Spans {
     fn drop(&mut self) {
         for span in &mut self.0 {
             debug!(trace_id = %span.span_context().trace_id(), "a traced message wasn't acknowledged");
+            span.set_attribute(KeyValue::new("error.type", "not_acknowledged"));
             span.set_status(Status::error("not acknowledged"));
         }
     }

@@ -226,8 +226,9 @@ impl Status {
         if !priorities.is_empty() {
             lines.push(format!("by priority   {about}{}", priorities.join(", ")));
         }
-        let attempts = if attempts.is_empty() { "none".to_owned() } else { attempts.join(", ") };
-        lines.push(format!("failed attempts: {attempts}"));
+        if !attempts.is_empty() {
+            lines.push(format!("backlog by failed attempts: {}", attempts.join(", ")));
+        }
         if *dead_letters_waiting > 0 {
             lines.push(format!("dead letters not yet published: {dead_letters_waiting}"));
         }
