@@ -1,5 +1,5 @@
 # Build from the root of the repository. `--build-context package=DIRECTORY` takes DIRECTORY/quorate.deb instead of compiling.
-ARG BASE=debian:bookworm-slim
+ARG BASE=debian:trixie-slim
 
 FROM rust:1-bookworm AS package
 WORKDIR /source
@@ -25,4 +25,4 @@ HEALTHCHECK --interval=10s --start-period=1m CMD ["curl", "--fail", "--silent", 
 ENTRYPOINT ["quorate"]
 # A secured cluster of one node, for clients on the container's host. It writes admin.key and ca.pem to /data/node.
 CMD ["server", "--set", "node.id=1", "--set", "cluster.voters=1=127.0.0.1:50052", "--set", "node.client_address=127.0.0.1:50051", \
-    "--set", "tls.names=localhost"]
+    "--set", "tls.names=localhost", "--set", "kafka.initial_rebalance_delay_ms=0", "--set", "storage.max_reserve_bytes=256MiB"]

@@ -81,6 +81,8 @@ impl User {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
         command.current_dir(self.current_directory());
         command.args(arguments).env_remove("QUORATE_SERVER").env("NO_COLOR", "1");
+        // As in `quorate dev`, so that the nodes that tests start themselves work on a nearly full disk.
+        command.env("QUORATE_STORAGE_MAX_RESERVE_BYTES", "256MiB");
         command.env("HOME", self.home.path()).env("TMPDIR", self.home.path());
         for variable in ["XDG_CONFIG_HOME", "XDG_STATE_HOME", "XDG_DATA_HOME"] {
             command.env(variable, self.home.path().join(variable));

@@ -114,14 +114,21 @@ pub struct DiskSpace {
     pub total: u64,
     /// Bytes available to this process.
     pub free: u64,
+    /// The setting `storage.max_reserve_bytes`. `None` stands for its default.
+    pub max_reserve: Option<u64>,
 }
 
 impl DiskSpace {
+    /// The reserve of a disk of up to 5 GiB, and the least that can be configured.
+    pub const MIN_RESERVE: u64 = 256 << 20;
+    /// The reserve of a disk of 40 GiB or more.
+    pub const MAX_RESERVE: u64 = 2 << 30;
+
     /// The bytes that a node keeps free for its memtables, writes in flight and a restart: a twentieth of the disk,
-    /// from 256 MiB to 2 GiB, and at most a third of a small disk.
+    /// from 256 MiB to `max_reserve`, and at most a third of a small disk.
     #[must_use]
     pub fn reserve(&self) -> u64 {
-        (self.total / 20).clamp(256 << 20, 2 << 30).min(self.total / 3)
+        (self.total / 20).min(self.max_reserve.unwrap_or(Self::MAX_RESERVE)).max(Self::MIN_RESERVE).min(self.total / 3)
     }
 }
 

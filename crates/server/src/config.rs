@@ -121,6 +121,8 @@ pub struct StorageConfig {
     pub memory_bytes: usize,
     /// Whether commits go to the journal instead of RocksDB's write-ahead log.
     pub journal: bool,
+    /// The most disk space that the node keeps free.
+    pub max_reserve_bytes: u64,
     /// Time between two scrubs of a replica.
     pub scrub_interval_ms: u64,
 }

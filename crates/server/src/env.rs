@@ -18,6 +18,8 @@ pub struct SystemEnv {
     pub storage: RocksOptions,
     /// The file with the master key; `None`: the data directory isn't encrypted.
     pub key_file: Option<PathBuf>,
+    /// See [`DiskSpace::max_reserve`].
+    pub max_reserve: Option<u64>,
 }
 
 /// Delay after a failed accept. Most failures (such as too many open files) persist, and a busy loop would starve the
@@ -76,7 +78,11 @@ impl Env for SystemEnv {
     fn disk_space(&self, data_dir: &Path) -> Option<DiskSpace> {
         let found = nix::sys::statvfs::statvfs(data_dir).ok()?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
-        Some(DiskSpace { total: bytes(found.blocks()), free: bytes(found.blocks_available()) })
+        Some(DiskSpace {
+            total: bytes(found.blocks()),
+            free: bytes(found.blocks_available()),
+            max_reserve: self.max_reserve,
+        })
     }
 }
 

@@ -152,7 +152,8 @@ async fn run_until_signal(
     let open_files = files.database();
     let storage = RocksOptions { memory_bytes, open_files, journal: config.storage.journal, ..RocksOptions::default() };
     config::machine::check_key(&config).map_err(StartError::from)?;
-    let env = SystemEnv { storage, key_file: config.storage.key_file.clone() };
+    let max_reserve = Some(config.storage.max_reserve_bytes);
+    let env = SystemEnv { storage, key_file: config.storage.key_file.clone(), max_reserve };
     let node = tokio::select! {
         started = Node::start(Arc::new(env), config, runtimes) => started?,
         // Startup may be waiting to join a cluster. The node serves nothing yet, so it needs no drain.

@@ -206,8 +206,9 @@ fn configuration(node: &NodeLayout, others: &str) -> String {
             let _ = writeln!(text, "key_file = {}", shared(key_file));
         }
     }
+    text.push_str("\n[storage]\nmax_reserve_bytes = \"256MiB\"\n");
     if is_encrypted {
-        let _ = write!(text, "\n[storage]\nkey_file = {}\n", shared(MASTER_KEY));
+        let _ = writeln!(text, "key_file = {}", shared(MASTER_KEY));
     }
     text
 }

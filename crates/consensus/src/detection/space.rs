@@ -58,12 +58,13 @@ mod tests {
 
     #[test]
     fn a_disk_reaches_a_level_at_its_threshold_and_leaves_it_with_more_space() {
-        let space = |free_mib: u64| DiskSpace { total: 100 << 30, free: free_mib << 20 };
+        let space = |free_mib: u64| DiskSpace { total: 100 << 30, free: free_mib << 20, max_reserve: None };
         let filling = [4_096, 4_095, 2_559, 2_047, 1_535, 767].map(|free| Ample.after(space(free)));
         assert_eq!(filling, [Ample, Short, Low, Full, Spent, Exhausted]);
 
         let emptying = [768, 1_536, 2_559, 2_560, 3_072, 4_607, 4_608].map(|free| Exhausted.after(space(free)));
         assert_eq!(emptying, [Spent, Full, Full, Low, Short, Short, Ample]);
-        assert_eq!(DiskSpace { total: 300 << 20, free: 0 }.reserve(), 100 << 20);
+        assert_eq!(DiskSpace { total: 300 << 20, ..DiskSpace::default() }.reserve(), 100 << 20);
+        assert_eq!(Ample.after(DiskSpace { max_reserve: Some(DiskSpace::MIN_RESERVE), ..space(512) }), Ample);
     }
 }

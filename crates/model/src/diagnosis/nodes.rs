@@ -76,8 +76,9 @@ fn down_or_full(facts: &Facts, node: &NodeFacts) -> Option<Finding> {
         return Some(Subject::Node(id).found(Rule::NodeDown, cause, remedy));
     }
 
-    if node.disk_free_bytes < (node.disk_bytes / 10).min(4 << 30) || facts.metrics.get(&id).is_some_and(is_near_reserve)
-    {
+    // Only the metrics have the configured reserve. Without them, assume twice the default.
+    let is_near_default = node.disk_free_bytes < (node.disk_bytes / 10).min(4 << 30);
+    if facts.metrics.get(&id).and_then(is_near_reserve).unwrap_or(is_near_default) {
         let cause = format!("node {id} has only {} of disk left", ByteSize(node.disk_free_bytes));
         return Some(Subject::Node(id).found(Rule::DiskFull, cause, Reason::DiskFull.advice()));
     }
@@ -123,8 +124,9 @@ fn failed_attempts(facts: &Facts) -> Vec<Finding> {
 }
 
 /// Whether a node's free space is below twice its reserve. The alert `QuorateDiskFull` uses the same threshold.
-fn is_near_reserve(node: &NodeMetrics) -> bool {
-    node.value("quorate_disk_free_bytes") < 2.0 * node.value("quorate_disk_reserve_bytes")
+fn is_near_reserve(node: &NodeMetrics) -> Option<bool> {
+    let reserve = node.value("quorate_disk_reserve_bytes");
+    (reserve > 0.0).then(|| node.value("quorate_disk_free_bytes") < 2.0 * reserve)
 }
 
 pub(super) fn latency(facts: &Facts) -> Vec<Finding> {

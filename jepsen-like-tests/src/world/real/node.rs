@@ -178,9 +178,10 @@ impl Node {
         words.extend([quorate.display().to_string(), "server".to_owned(), "--config".to_owned()]);
         words.push(self.directory.join("config.toml").display().to_string());
         words.extend(self.settings.iter().flat_map(|setting| ["--set".to_owned(), setting.clone()]));
-        // The cluster begins open, and its nodes listen beyond loopback. Older versions don't know the setting.
+        // The cluster begins open, and its nodes listen beyond loopback. Older versions don't know these settings.
         if !self.runs_older {
             words.extend(["--set", "cluster.insecure=true"].map(str::to_owned));
+            words.extend(["--set", "storage.max_reserve_bytes=256MiB"].map(str::to_owned));
         }
         if self.sets_aside {
             words.extend(["--set", "cluster.replace_damaged_disk=true"].map(str::to_owned));

@@ -62,7 +62,11 @@ impl Env for SimEnv {
     }
 
     fn disk_space(&self, _: &Path) -> Option<DiskSpace> {
-        self.disk_bytes.map(|total| DiskSpace { total, free: total.saturating_sub(self.disk.bytes() as u64) })
+        self.disk_bytes.map(|total| DiskSpace {
+            total,
+            free: total.saturating_sub(self.disk.bytes() as u64),
+            max_reserve: None,
+        })
     }
 }
 

@@ -1,5 +1,7 @@
 //! The settings of a node's resources and logs, from `storage` to `tracing`.
 
+use quorate_consensus::DiskSpace;
+
 use super::{AUTO, Key, Kind};
 
 const MIB: u64 = 1 << 20;
@@ -24,6 +26,13 @@ pub(super) const KEYS: &[Key] = &[
         default: Some(""),
         about: "File with the master key that encrypts the data directory; `quorate master-key create` makes one. \
                 An unencrypted directory is encrypted at the next start, which can't be undone. Empty: no encryption.",
+    },
+    Key {
+        name: "storage.max_reserve_bytes",
+        kind: Kind::Integer { min: DiskSpace::MIN_RESERVE, max: DiskSpace::MAX_RESERVE },
+        default: Some("2GiB"),
+        about: "Upper limit of the reserve, the twentieth of its disk that a node keeps free. Lower it only for \
+                development and tests, and on all nodes alike.",
     },
     Key {
         name: "storage.scrub_interval_ms",

@@ -44,6 +44,7 @@ impl Reading {
             key_file: self.text("storage.key_file").filter(|text| !text.is_empty()).map(PathBuf::from),
             memory_bytes: self.size("storage.memory_bytes"),
             journal: self.choice("storage.journal") == "true",
+            max_reserve_bytes: self.integer("storage.max_reserve_bytes"),
             scrub_interval_ms: self.integer("storage.scrub_interval_ms"),
         }
     }

@@ -236,13 +236,18 @@ impl LedPartition<'_> {
     /// may run 0.5.0, which takes no copies below its reserve.
     pub(crate) async fn node_without_space(&self, bytes: u64) -> Option<NodeId> {
         let members = self.group.members();
+        let own = self.cluster.env.disk_space(&self.cluster.config.data_dir);
+        // A status has no reserve, so assume that the other nodes are configured like this one.
+        let max_reserve = own.and_then(|space| space.max_reserve);
         let lacks = members.iter().map(async |replica| {
             let is_leader = replica.node == self.cluster.node;
             let space = match is_leader {
-                true => self.cluster.env.disk_space(&self.cluster.config.data_dir)?,
-                false => status_of(self.cluster, replica.node)
-                    .await
-                    .map(|it| DiskSpace { total: it.disk_bytes, free: it.disk_free_bytes })?,
+                true => own?,
+                false => status_of(self.cluster, replica.node).await.map(|it| DiskSpace {
+                    total: it.disk_bytes,
+                    free: it.disk_free_bytes,
+                    max_reserve,
+                })?,
             };
             let may_use_reserve = is_leader || self.map.writable_level() >= 7;
             let reserve = if may_use_reserve { space.reserve() / 2 } else { space.reserve() };
