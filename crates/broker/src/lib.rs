@@ -24,7 +24,7 @@
 //! | `control::membership` | bootstrap, joining, registration, certificates, readiness |
 //! | `session` | `Session`, `Broker`, the table of permissions; a client's publishing, reading and consuming |
 //! | `features::{diagnostics::engine, kafka::engine, push::engine, requests::engine}` | state that `Broker` holds |
-//! | `features::{sagas::engine, schedules::engine, transactions::engine}` | state that `Broker` holds |
+//! | `features::{kv::engine, sagas::engine, schedules::engine, transactions::engine}` | state that `Broker` holds |
 //! | `features::bus::engine` | the names of a bus's topics and subscriptions |
 //! | `delivery` | attaches consumers to leaders, at this node or at others |
 //! | `delivery::dispatch` | delivers a subscription's messages at a partition's leader |

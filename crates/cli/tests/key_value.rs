@@ -2,8 +2,10 @@
 
 #![allow(clippy::unwrap_used)]
 
-use futures::TryStreamExt;
-use quorate_client::Version;
+use std::collections::BTreeMap;
+
+use futures::{StreamExt, TryStreamExt};
+use quorate_client::{ListOptions, Version};
 use serde_json::json;
 
 use crate::http::curl;
@@ -128,6 +130,68 @@ fn a_listing_of_many_pages_has_each_key_once() {
         assert!(values.into_iter().eq(10_000..15_000));
         cluster.line("topic compact s --wait").ok();
     }
+}
+
+/// Publishes the keys and values to the store `s`, in batches.
+fn load<'a>(cluster: &Cluster, entries: impl IntoIterator<Item = (&'a String, &'a String)>) {
+    let lines: String = entries.into_iter().map(|(key, value)| format!("{key}:{value}\n")).collect();
+    cluster.user().run_with_input(&["pub", "s", "--key-separator", ":"], lines.as_bytes()).ok();
+}
+
+#[test]
+fn a_listing_has_the_current_values_in_the_order_of_their_keys() {
+    let cluster = Cluster::start(1);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    cluster.line("kv create s").ok();
+    let store = runtime.block_on(async { cluster.client().store("s") });
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut expected = BTreeMap::new();
+    for round in 0..4 {
+        // Small values are read from the stream index, and large ones from their batches.
+        let mut put = |_| (format!("k{}", random.u32(..1_500)), round.to_string().repeat(random.usize(1..3_000)));
+        let puts = Vec::from_iter((0..600).map(&mut put));
+        load(&cluster, puts.iter().map(|(key, value)| (key, value)));
+        expected.extend(puts);
+        let deleted = expected.keys().nth(round).unwrap().clone();
+        runtime.block_on(store.delete(&deleted)).unwrap();
+        expected.remove(&deleted);
+        if round == 2 {
+            cluster.line("topic compact s --wait").ok();
+        }
+
+        for (prefix, page_size, keys_only) in [("", 1_000, false), ("k1", 50, false), ("k10", 7, true), ("l", 1, false)]
+        {
+            let options = ListOptions { keys_only, page_size: Some(page_size), by_revision: false };
+            let entries = store.list_with(prefix, options).map_ok(|entry| (entry.key, entry.value.to_vec()));
+            let listed: Vec<_> = runtime.block_on(entries.try_collect()).unwrap();
+            let wanted = expected.iter().filter(|(key, _)| key.starts_with(prefix));
+            let wanted =
+                wanted.map(|(key, value)| (key.clone(), if keys_only { Vec::new() } else { value.clone().into() }));
+            assert!(listed.into_iter().eq(wanted), "round {round}, prefix {prefix:?}");
+        }
+    }
+}
+
+#[test]
+fn a_listing_has_each_key_once_if_the_keys_outgrow_the_memory_meanwhile() {
+    let cluster = Cluster::start(1);
+    cluster.reconfigure(1, &[("limits", "read_ahead_bytes", Some("1MiB"))]);
+    cluster.wait_healthy();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    cluster.line("kv create s").ok();
+    let keys = Vec::from_iter((0..1_200).map(|number| format!("{number:04}{}", "k".repeat(1_020))));
+    load(&cluster, keys[..600].iter().map(|key| (key, key)));
+
+    let options = ListOptions { page_size: Some(100), ..ListOptions::default() };
+    let store = runtime.block_on(async { cluster.client().store("s") });
+    let mut entries = store.list_with("", options).map_ok(|entry| entry.key).boxed();
+    let first: Vec<_> = runtime.block_on(entries.by_ref().take(100).try_collect()).unwrap();
+    assert!(first == keys[..100]);
+    load(&cluster, keys.iter().map(|key| (key, key)));
+    let mut rest: Vec<_> = runtime.block_on(entries.try_collect()).unwrap();
+    assert!(!rest.is_sorted(), "the keys still fit in memory");
+    rest.sort_unstable();
+    assert!(rest == keys[100..]);
 }
 
 #[test]

@@ -43,6 +43,14 @@ fn parts(
     std::iter::once(copied).chain(appended).filter(|(_, offsets)| !offsets.is_empty())
 }
 
+/// The part that has the row of the message at `offset`.
+fn part_with(IndexScope { periods, copies, .. }: &IndexScope, offset: Offset) -> Part {
+    if offset < copies.end {
+        return Part::Copies(Offset::new(copies.index));
+    }
+    Part::Period(periods.iter().copied().rfind(|start| *start <= offset).unwrap_or(Offset::ZERO))
+}
+
 /// The last messages of some streams, in the order of the index. That order differs between encrypted directories.
 #[derive(Debug, Default)]
 pub struct LastEvents {
@@ -117,6 +125,27 @@ impl StateStore {
             }
         }
         Ok(last)
+    }
+
+    /// Reads the rows of messages whose offsets are known, in the same order; `None` if `scope` has no such row.
+    pub async fn events_at(
+        &self,
+        scope: &IndexScope,
+        messages: &[(StreamKey, Offset)],
+    ) -> Result<Vec<Option<StreamRow>>, StorageError> {
+        // Check memory first: a row is evicted only after the database has it.
+        let mut rows: Vec<_> = {
+            let unwritten = self.unwritten_events().lock();
+            messages.iter().map(|message| unwritten.get(message).cloned()).collect()
+        };
+        let keys = messages.iter().map(|(key, offset)| self.event_key(part_with(scope, *offset), *key, *offset));
+        let values = self.reader().get_many(Table::State, keys.collect(), u64::MAX).await?;
+        for (at, value) in values.into_iter().enumerate() {
+            if let Some(value) = value {
+                rows[at] = Some(row_of(messages[at].1, &value).ok_or_else(malformed_row)?);
+            }
+        }
+        Ok(rows)
     }
 
     /// Returns a number that identifies this directory's order of streams in [`LastEvents`].

@@ -40,9 +40,8 @@ pub(crate) struct Reads {
     /// When a reader has last reserved or released a large part of `ahead`.
     changed_at: Arc<Mutex<Instant>>,
     limit: usize,
-    /// The value of `limits.read_ahead_bytes`, which limits `ahead`. Four other kinds of memory each have a separate
-    /// limit of the same size: the decoded batches of readers, those of subscriptions, the queued deliveries, and
-    /// `retained`.
+    /// The value of `limits.read_ahead_bytes`, which limits `ahead`. Other kinds of memory have separate limits of the
+    /// same size (docs/design/limits.md).
     pub(crate) bytes_limit: usize,
     decoded: Arc<Semaphore>,
     /// The memory of state that clients keep alive: the tracking of prefetched deliveries, watched messages, and the

@@ -16,6 +16,7 @@ use crate::features::diagnostics::engine::refused_clients::RefusedClients;
 use crate::features::kafka::engine::KafkaEngine;
 use crate::features::kafka::engine::coordinator::Coordinators;
 use crate::features::kafka::engine::share_sessions::ShareSessions;
+use crate::features::kv::engine::KeyIndexes;
 use crate::features::push::engine::PushEngine;
 use crate::features::requests::engine::Repliers;
 use crate::features::sagas::engine::SagaWatches;
@@ -38,6 +39,7 @@ pub struct Broker {
     pub(crate) topologies: Topologies,
     pub(crate) stop_turn: StopTurn,
     pub(crate) sagas: SagaWatches,
+    pub(crate) key_indexes: Arc<KeyIndexes>,
     pub(crate) timetable: Timetable,
     pub(crate) diagnostics: DiagnosticsEngine,
     pub(crate) push: PushEngine,
@@ -90,6 +92,7 @@ impl Broker {
                 settings: settings.shown.clone(),
             },
             sagas: SagaWatches::default(),
+            key_indexes: Arc::new(KeyIndexes::new(cluster.reads.bytes_limit)),
             timetable: Default::default(),
             storage,
             scrubber: Scrubber::new(cluster.router.groups().clone(), Duration::from_millis(settings.scrub_interval_ms)),

@@ -64,6 +64,20 @@ impl RaftGroup {
         }
     }
 
+    /// Reads the rows of messages whose offsets are known, in the same order. A row is `None` if retention or a rewrite
+    /// has removed it, also one that has finished since the `scope` was taken.
+    ///
+    /// # Errors
+    /// If the storage can't be read.
+    pub async fn events_at(
+        &self,
+        scope: &IndexScope,
+        messages: &[(StreamKey, Offset)],
+    ) -> Result<Vec<Option<StreamRow>>, ReadError> {
+        self.check_complete(scope.offsets.start)?;
+        Ok(self.running().store.events_at(scope, messages).await.map_err(ReadRecordsError::from)?)
+    }
+
     /// Returns a number that identifies the order in which [`RaftGroup::last_events`] lists streams on this replica.
     /// That order differs between encrypted data directories.
     #[must_use]

@@ -1,37 +1,33 @@
-//! Lists a partition in the order of its index of keys. A key's place in the index doesn't change with a put or a
-//! compaction, so each key is listed once, and its earlier values are never read.
+//! Lists a partition whose keys aren't sorted in memory, in the order of the stream index. A key's place in that index
+//! doesn't change with a put or a compaction, so each key is listed once, and its earlier values are never read.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use prost::Message as _;
-use quorate_consensus::RaftGroup;
 use quorate_model::batch::kafka::is_tombstone;
-use quorate_model::partition::streams::{IndexScope, StreamRow};
+use quorate_model::partition::streams::StreamRow;
 use quorate_model::{Offset, Record};
 use quorate_proto::v1;
 use tokio::time::Instant;
 
-use super::{KeyPlace, Token, last_page_of, listed, page_size};
+use super::batches::{LedStore, copy_in, missing_entry};
+use super::{Cursor, KeyPlace, PAGE_TIME, Token, last_page_of, listed, page_size};
 use crate::platform::error::ApiError;
-use crate::platform::limits::{LIST_BYTES, STREAM_PAGE_READ_BYTES};
-use crate::platform::partition::Partition;
-use crate::routing::batch_parts::corrupt;
-use crate::routing::read_budget::Decoder;
-use crate::session::Session;
+use crate::platform::limits::LIST_BYTES;
 
-/// A page ends after `PAGE_TIME`, or after it has examined `PAGE_KEYS_MAX` keys, even if few keys match the prefix.
-const PAGE_TIME: Duration = Duration::from_millis(250);
+/// A page ends after it has examined this many keys, even if few of them match the prefix.
 const PAGE_KEYS_MAX: usize = 50_000;
 /// The fewest keys that one search of the index asks for.
 const KEYS_AT_ONCE_MIN: usize = 128;
 
 /// A page that is being filled.
 struct Page<'a> {
-    group: &'a RaftGroup,
-    partition: &'a Partition,
+    store: &'a LedStore,
     request: &'a v1::ListValuesRequest,
-    decoder: Decoder,
+    /// See [`Cursor::after`].
+    after: Bytes,
     /// The place in the index below which the list continues; `None` at the partition's beginning.
     below: Option<u128>,
     entries: Vec<(Offset, v1::KeyValue)>,
@@ -53,26 +49,24 @@ enum AddResult {
 }
 
 pub(super) async fn page(
-    session: &Session,
-    group: &RaftGroup,
-    partition: &Partition,
-    after: Option<KeyPlace>,
+    store: &LedStore,
+    Cursor { after, place }: Cursor,
     request: &v1::ListValuesRequest,
 ) -> Result<v1::ListValuesResponse, ApiError> {
     // Each encrypted data directory orders its index differently. A leader with another order than the token's lists
     // the partition from its beginning, so that no key is missed.
-    let order = group.stream_order();
-    let below = after.filter(|it| it.order == order).map(|it| it.place);
-    let decoder = session.cluster.reads.decoder();
+    let order = store.group.stream_order();
+    let below = place.filter(|it| it.order == order).map(|it| it.place);
     let until = Instant::now() + PAGE_TIME;
-    let mut page = Page { group, partition, request, decoder, below, entries: Vec::new(), bytes: 0, keys: 0, until };
+    let mut page = Page { store, request, after, below, entries: Vec::new(), bytes: 0, keys: 0, until };
     let is_last = page.fill().await?;
     page.entries.sort_unstable_by_key(|(offset, _)| *offset);
     let entries = page.entries.into_iter().map(|(_, entry)| entry).collect();
     if is_last {
-        return Ok(last_page_of(partition, entries));
+        return Ok(last_page_of(&store.partition, entries));
     }
-    let token = Token::ByKey(partition.id, page.below.map(|place| KeyPlace { order, place }));
+    let place = page.below.map(|place| KeyPlace { order, place });
+    let token = Token::ByKey(store.partition.id, Cursor { after: page.after, place });
     Ok(v1::ListValuesResponse { entries, next_page_token: token.to_string() })
 }
 
@@ -82,10 +76,10 @@ impl Page<'_> {
         // Asking for one key more than the page holds shows whether this is the last page.
         let most = KEYS_AT_ONCE_MIN.max(page_size(self.request) + 1);
         loop {
-            let scope = self.group.index_scope();
-            let found = self.group.last_events(&scope, self.below, most).await;
-            let found = found.map_err(|error| ApiError::from_read(error, &self.partition.label()))?;
-            match self.add_rows(&found.rows, &scope).await? {
+            let removals = self.store.removals();
+            let found = self.store.group.last_events(&self.store.group.index_scope(), self.below, most).await;
+            let found = found.map_err(|error| self.store.unreadable(error))?;
+            match self.add_rows(&found.rows, removals).await? {
                 AddResult::PageIsFull => return Ok(false),
                 AddResult::All if found.more_below.is_none() => return Ok(true),
                 AddResult::All => self.below = found.more_below,
@@ -99,10 +93,10 @@ impl Page<'_> {
         }
     }
 
-    async fn add_rows(&mut self, rows: &[(u128, StreamRow)], scope: &IndexScope) -> Result<AddResult, ApiError> {
+    async fn add_rows(&mut self, rows: &[(u128, StreamRow)], removals: [u64; 2]) -> Result<AddResult, ApiError> {
         let mut read = BTreeMap::new();
         for (at, (place, row)) in rows.iter().enumerate() {
-            if let Some(record) = row.record().map_err(|error| corrupt(row.offset, &error.to_string()))? {
+            if let Some(record) = copy_in(row)? {
                 read.insert(row.offset, self.entry(row.offset, record));
             } else if !read.contains_key(&row.offset) {
                 if at > 0 && Instant::now() >= self.until {
@@ -111,13 +105,12 @@ impl Page<'_> {
                 self.read_ahead(&rows[at..], &mut read).await?;
             }
             let found = read.remove(&row.offset);
-            let is_deleted = self.group.is_deleted(row.offset);
+            let is_deleted = self.store.group.is_deleted(row.offset);
             if is_deleted || found.is_none() {
-                let now = self.group.index_scope();
-                if (now.copies, now.offsets.start) != (scope.copies, scope.offsets.start) {
+                if removals != self.store.removals() {
                     return Ok(AddResult::Outdated);
                 } else if !is_deleted {
-                    return Err(corrupt(row.offset, "its log entry is missing"));
+                    return Err(missing_entry(row.offset));
                 }
             }
             if found.flatten().is_some_and(|entry| !is_deleted && !self.add(row.offset, entry)) {
@@ -129,18 +122,13 @@ impl Page<'_> {
     }
 
     /// Reads the batch of the first row into `read`, and the batches of further rows as far as the limits on bytes and
-    /// time allow. A batch that holds several of the `rows` is decoded only once.
+    /// time allow.
     async fn read_ahead(&self, rows: &[(u128, StreamRow)], read: &mut ReadAhead) -> Result<(), ApiError> {
         let unread = rows.iter().map(|(_, row)| row).filter(|it| it.copy.is_none() && !read.contains_key(&it.offset));
-        let mut places = Vec::from_iter(unread.map(|row| (row.index, row.base_offset(), row.offset)));
-        let wanted = BTreeSet::from_iter(places.iter().map(|(.., offset)| *offset));
-        let mut seen = BTreeSet::new();
-        places.retain(|(index, base, _)| seen.insert((*index, *base)));
-        let batches = self.group.batches_at(&places, STREAM_PAGE_READ_BYTES).await;
-        let batches = batches.map_err(|error| ApiError::from_read(error, &self.partition.label()))?;
+        let unread = Vec::from_iter(unread);
+        let wanted = BTreeSet::from_iter(unread.iter().map(|row| row.offset));
         let mut bytes: usize = read.values().flatten().map(v1::KeyValue::encoded_len).sum();
-        for stored in batches.into_iter().flatten() {
-            let (records, _memory) = self.decoder.records(&stored, self.partition.id).await?;
+        let mut keep = |records: Vec<(Offset, Record)>| {
             for (offset, record) in records.into_iter().filter(|(offset, _)| wanted.contains(offset)) {
                 if bytes <= LIST_BYTES || offset == rows[0].1.offset {
                     let entry = self.entry(offset, record);
@@ -148,17 +136,17 @@ impl Page<'_> {
                     read.insert(offset, entry);
                 }
             }
-            if bytes > LIST_BYTES || Instant::now() >= self.until {
-                break;
-            }
-        }
-        Ok(())
+            let is_enough = bytes > LIST_BYTES || Instant::now() >= self.until;
+            if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        self.store.read_batches(&unread, &mut keep).await
     }
 
-    /// The list's entry for a record; `None` if it is a tombstone, or its key lacks the request's prefix.
+    /// The list's entry for a record; `None` if it is a tombstone, or the list doesn't want its key.
     fn entry(&self, offset: Offset, record: Record) -> Option<v1::KeyValue> {
-        let is_listed = !is_tombstone(&record) && record.ordering_key.starts_with(self.request.prefix.as_bytes());
-        is_listed.then(|| listed(self.request, self.partition.id, offset, record))
+        let key = &record.ordering_key;
+        let is_listed = !is_tombstone(&record) && key.starts_with(self.request.prefix.as_bytes()) && *key > self.after;
+        is_listed.then(|| listed(self.request, self.store.partition.id, offset, record))
     }
 
     /// Adds an entry to the page. Returns `false` if it belongs to the next page instead.
