@@ -21,8 +21,16 @@ install -D "$1" "$root/usr/bin/quorate"
 strip --strip-debug "$root/usr/bin/quorate"
 install -D -m 644 ../../LICENSE "$root/usr/share/doc/quorate/copyright"
 ../notices/generate.py "$root/usr/share/doc/quorate/THIRD-PARTY-NOTICES.txt"
+gzip -9n <../../CHANGELOG.md >"$root/usr/share/doc/quorate/NEWS.gz"
+gzip -9n >"$root/usr/share/doc/quorate/changelog.gz" <<END
+quorate ($2) unstable; urgency=medium
+
+  * NEWS.gz lists the changes and the upgrade steps.
+
+ -- $(sed -n 's/^Maintainer: //p' control)  $(date --utc --rfc-email --reference=../../CHANGELOG.md)
+END
 install -D -m 644 -t "$root/etc/quorate" node.toml
-install -D -m 644 -t "$root/lib/systemd/system" quorate.service
+install -D -m 644 -t "$root/usr/lib/systemd/system" quorate.service
 install -D -m 644 -t "$root/DEBIAN" control conffiles
 install -t "$root/DEBIAN" postinst prerm
 

@@ -1,7 +1,7 @@
 # Build from the root of the repository. `--build-context package=DIRECTORY` takes DIRECTORY/quorate.deb instead of compiling.
 ARG BASE=debian:trixie-slim
 
-FROM rust:1-bookworm AS package
+FROM rust:1-trixie AS package
 WORKDIR /source
 COPY . .
 RUN cargo xtask package --no-tests && cp target/package/quorate.deb /

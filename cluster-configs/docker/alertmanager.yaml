@@ -2,7 +2,7 @@
 # such as `webhook_configs`, `email_configs` or `pagerduty_configs`.
 route:
   receiver: ticket
-  group_by: [alertname]
+  group_by: [alertname, quorate_cluster]
   routes:
     - matchers: [severity = page]
       receiver: page

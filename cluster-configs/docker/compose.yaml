@@ -70,7 +70,7 @@ services:
       monitoring: { condition: service_completed_successfully }
     volumes: ["${RESOURCES:-./resources.toml}:/resources.toml:ro", "admin:/admin:ro", "monitoring:/monitoring:ro"]
   prometheus:
-    image: prom/prometheus:v3.5.0
+    image: prom/prometheus:v3.17.1
     command: [--config.file=/monitoring/prometheus.yml, --storage.tsdb.path=/prometheus]
     depends_on:
       monitoring: { condition: service_completed_successfully }
@@ -78,12 +78,12 @@ services:
     ports: ["127.0.0.1:9090:9090"]
     volumes: ["monitoring:/monitoring:ro"]
   alertmanager:
-    image: prom/alertmanager:v0.28.1
+    image: prom/alertmanager:v0.35.1
     mem_limit: 256m
     ports: ["127.0.0.1:9093:9093"]
     volumes: ["./alertmanager.yaml:/etc/alertmanager/alertmanager.yml:ro"]
   grafana:
-    image: grafana/grafana:12.1.0
+    image: grafana/grafana:13.2.3
     mem_limit: 1g
     environment: { GF_AUTH_ANONYMOUS_ENABLED: "true" }
     ports: ["127.0.0.1:3000:3000"]

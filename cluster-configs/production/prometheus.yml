@@ -17,3 +17,4 @@ scrape_configs:
   - job_name: quorate   # the alerts and the dashboard look for this name
     static_configs:
       - targets: ["127.0.0.1:9310", "127.0.0.1:9320", "127.0.0.1:9330"]   # listen.metrics of each node
+        labels: { quorate_cluster: production }   # names the cluster in alerts and on the dashboard

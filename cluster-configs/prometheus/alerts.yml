@@ -1,5 +1,6 @@
 # Alerts for a Quorate cluster. Printed by `quorate generate alerts`.
 # severity: page needs somebody at once; ticket can wait until the next working day.
+# Every aggregation and join keeps the targets' label quorate_cluster, so that one Prometheus can watch several clusters.
 # runbook_url is empty unless Prometheus has the external label quorate_docs_url: see docs/operating/monitoring.md.
 groups:
   - name: quorate
@@ -17,7 +18,7 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratenodedown{{ end }}
 
       - alert: QuorateNoQuorum
-        expr: max(quorate_raft_impaired_groups{job="quorate", lacks="leader"}) > 0
+        expr: max by (quorate_cluster) (quorate_raft_impaired_groups{job="quorate", lacks="leader"}) > 0
         for: 30s
         labels: { severity: page }
         annotations:
@@ -31,8 +32,8 @@ groups:
       - alert: QuoratePublishingFails
         # Without outcomes that are up to the caller, such as RATE_LIMITED.
         expr: |
-          sum(rate(quorate_published_total{job="quorate", outcome=~"NO_LEADER|NO_REPLICA|UNREACHABLE|COMMIT_UNKNOWN|DEADLINE_EXCEEDED|OVERLOADED|DISK_FULL|CORRUPT_LOG|INTERNAL"}[5m]))
-            / sum(rate(quorate_published_total{job="quorate"}[5m])) > 0.05
+          sum by (quorate_cluster) (rate(quorate_published_total{job="quorate", outcome=~"NO_LEADER|NO_REPLICA|UNREACHABLE|COMMIT_UNKNOWN|DEADLINE_EXCEEDED|OVERLOADED|DISK_FULL|CORRUPT_LOG|INTERNAL"}[5m]))
+            / sum by (quorate_cluster) (rate(quorate_published_total{job="quorate"}[5m])) > 0.05
         for: 2m
         labels: { severity: page }
         annotations:
@@ -43,7 +44,7 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratepublishingfails{{ end }}
 
       - alert: QuoratePublishingSlow
-        expr: histogram_quantile(0.95, sum by (le) (rate(quorate_append_seconds_bucket{job="quorate"}[5m]))) > 0.5
+        expr: histogram_quantile(0.95, sum by (quorate_cluster, le) (rate(quorate_append_seconds_bucket{job="quorate"}[5m]))) > 0.5
         for: 5m
         labels: { severity: page }
         annotations:
@@ -54,7 +55,7 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratepublishingslow{{ end }}
 
       - alert: QuorateDiskSlow
-        expr: histogram_quantile(0.95, sum by (le, instance) (rate(quorate_wal_sync_seconds_bucket{job="quorate"}[5m]))) > 0.5
+        expr: histogram_quantile(0.95, sum by (quorate_cluster, le, instance) (rate(quorate_wal_sync_seconds_bucket{job="quorate"}[5m]))) > 0.5
         for: 5m
         labels: { severity: page }
         annotations:
@@ -93,7 +94,7 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratediskfull{{ end }}
 
       - alert: QuorateReplicaMissing
-        expr: max(quorate_raft_impaired_groups{job="quorate", lacks="replica"}) > 0
+        expr: max by (quorate_cluster) (quorate_raft_impaired_groups{job="quorate", lacks="replica"}) > 0
         for: 15m
         labels: { severity: ticket }
         annotations:
@@ -143,7 +144,7 @@ groups:
         expr: |
           increase(quorate_repaired_entries_total{job="quorate"}[1h]) + increase(quorate_replica_damage_total{job="quorate"}[1h]) > 0
             or (quorate_repaired_entries_total{job="quorate"} + quorate_replica_damage_total{job="quorate"} > 0
-              and on (instance) time() - process_start_time_seconds{job="quorate"} < 3600)
+              and on (quorate_cluster, instance) time() - process_start_time_seconds{job="quorate"} < 3600)
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} has found damaged data on its disk"
@@ -198,7 +199,7 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratecertificateproblem{{ end }}
 
       - alert: QuorateLimitReached
-        expr: sum by (limit, instance) (rate(quorate_refused_total{job="quorate"}[5m])) > 0
+        expr: sum by (quorate_cluster, limit, instance) (rate(quorate_refused_total{job="quorate"}[5m])) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -210,7 +211,7 @@ groups:
 
       # quorate.redrive.* holds dead letters, which have their own alert. The range covers an age that is briefly NaN.
       - alert: QuorateBacklog
-        expr: max by (subscription, topic) (max_over_time(quorate_subscription_oldest_unacknowledged_seconds{job="quorate", subscription!~"quorate[.]redrive[.].*"}[1m])) > 900
+        expr: max by (quorate_cluster, subscription, topic) (max_over_time(quorate_subscription_oldest_unacknowledged_seconds{job="quorate", subscription!~"quorate[.]redrive[.].*"}[1m])) > 900
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -222,7 +223,7 @@ groups:
 
       # A new leader starts with a closed breaker. The range covers the time until it opens again.
       - alert: QuorateBreakerOpen
-        expr: max by (subscription, topic) (max_over_time(quorate_subscription_breaker_open{job="quorate"}[2m])) > 0
+        expr: max by (quorate_cluster, subscription, topic) (max_over_time(quorate_subscription_breaker_open{job="quorate"}[2m])) > 0
         for: 10m
         labels: { severity: ticket }
         annotations:
@@ -234,7 +235,7 @@ groups:
 
       # The range covers a change of leader.
       - alert: QuorateFilterFailed
-        expr: max by (subscription, topic) (max_over_time(quorate_subscription_filter_failed{job="quorate"}[1m])) > 0
+        expr: max by (quorate_cluster, subscription, topic) (max_over_time(quorate_subscription_filter_failed{job="quorate"}[1m])) > 0
         for: 2m
         labels: { severity: page }
         annotations:
@@ -247,8 +248,8 @@ groups:
       # A busy subscription can reach a limit and still keep up.
       - alert: QuorateDeliveryLimitReached
         expr: |
-          max by (subscription, topic) (max_over_time(quorate_subscription_limit_reached{job="quorate", subscription!~"quorate[.]redrive[.].*"}[2m])) > 0
-            and max by (subscription, topic) (max_over_time(quorate_subscription_oldest_unacknowledged_seconds{job="quorate"}[2m])) > 60
+          max by (quorate_cluster, subscription, topic) (max_over_time(quorate_subscription_limit_reached{job="quorate", subscription!~"quorate[.]redrive[.].*"}[2m])) > 0
+            and max by (quorate_cluster, subscription, topic) (max_over_time(quorate_subscription_oldest_unacknowledged_seconds{job="quorate"}[2m])) > 60
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -264,13 +265,13 @@ groups:
       # or one that returns after an outage. It needs `up`, so that a new Prometheus doesn't report old dead letters.
       - alert: QuorateDeadLetters
         expr: |
-          sum by (subscription, topic) (
-            increase(max by (subscription, topic, partition) (max_over_time(quorate_subscription_dead_lettered_total{job="quorate"}[1m]))[15m:15s]) > 0
+          sum by (quorate_cluster, subscription, topic) (
+            increase(max by (quorate_cluster, subscription, topic, partition) (max_over_time(quorate_subscription_dead_lettered_total{job="quorate"}[1m]))[15m:15s]) > 0
             or (
-              max by (subscription, topic, partition) (max_over_time(quorate_subscription_dead_lettered_total{job="quorate"}[15m])) > 0
-              unless max by (subscription, topic, partition) (max_over_time(quorate_subscription_dead_lettered_total{job="quorate"}[15m]))
-                <= max by (subscription, topic, partition) (max_over_time(quorate_subscription_dead_lettered_total{job="quorate"}[1h] offset 15m))
-            ) and on () count_over_time(up{job="quorate"}[50m] offset 20m)
+              max by (quorate_cluster, subscription, topic, partition) (max_over_time(quorate_subscription_dead_lettered_total{job="quorate"}[15m])) > 0
+              unless max by (quorate_cluster, subscription, topic, partition) (max_over_time(quorate_subscription_dead_lettered_total{job="quorate"}[15m]))
+                <= max by (quorate_cluster, subscription, topic, partition) (max_over_time(quorate_subscription_dead_lettered_total{job="quorate"}[1h] offset 15m))
+            ) and on (quorate_cluster) count_over_time(up{job="quorate"}[50m] offset 20m)
           )
         labels: { severity: ticket }
         annotations:
@@ -284,10 +285,10 @@ groups:
       # The ranges keep the alert firing meanwhile.
       - alert: QuorateLossExpected
         expr: |
-          (min by (subscription, topic) (min_over_time(quorate_subscription_loses_messages_in_seconds{job="quorate", subscription!~"quorate[.]redrive[.].*"}[2m])) <= 86400
-            and max by (subscription, topic) (max_over_time(quorate_subscription_loss_warning{job="quorate"}[1h])) > 0)
-            or (min by (group, topic) (min_over_time(quorate_consumer_group_loses_messages_in_seconds{job="quorate"}[2m])) <= 86400
-            and max by (group, topic) (max_over_time(quorate_consumer_group_loss_warning{job="quorate"}[1h])) > 0)
+          (min by (quorate_cluster, subscription, topic) (min_over_time(quorate_subscription_loses_messages_in_seconds{job="quorate", subscription!~"quorate[.]redrive[.].*"}[2m])) <= 86400
+            and max by (quorate_cluster, subscription, topic) (max_over_time(quorate_subscription_loss_warning{job="quorate"}[1h])) > 0)
+            or (min by (quorate_cluster, group, topic) (min_over_time(quorate_consumer_group_loses_messages_in_seconds{job="quorate"}[2m])) <= 86400
+            and max by (quorate_cluster, group, topic) (max_over_time(quorate_consumer_group_loss_warning{job="quorate"}[1h])) > 0)
         for: 3m
         labels: { severity: page }
         annotations:
@@ -300,15 +301,15 @@ groups:
       # The comment on QuorateDeadLetters explains the part for subscriptions.
       - alert: QuorateMessagesRemovedUnread
         expr: |
-          sum by (subscription, topic) (
-            increase(max by (subscription, topic, partition) (max_over_time(quorate_subscription_lost_total{job="quorate", subscription!~"quorate[.]redrive[.].*"}[1m]))[15m:15s]) > 0
+          sum by (quorate_cluster, subscription, topic) (
+            increase(max by (quorate_cluster, subscription, topic, partition) (max_over_time(quorate_subscription_lost_total{job="quorate", subscription!~"quorate[.]redrive[.].*"}[1m]))[15m:15s]) > 0
             or (
-              max by (subscription, topic, partition) (max_over_time(quorate_subscription_lost_total{job="quorate", subscription!~"quorate[.]redrive[.].*"}[15m])) > 0
-              unless max by (subscription, topic, partition) (max_over_time(quorate_subscription_lost_total{job="quorate", subscription!~"quorate[.]redrive[.].*"}[15m]))
-                <= max by (subscription, topic, partition) (max_over_time(quorate_subscription_lost_total{job="quorate", subscription!~"quorate[.]redrive[.].*"}[1h] offset 15m))
-            ) and on () count_over_time(up{job="quorate"}[50m] offset 20m)
+              max by (quorate_cluster, subscription, topic, partition) (max_over_time(quorate_subscription_lost_total{job="quorate", subscription!~"quorate[.]redrive[.].*"}[15m])) > 0
+              unless max by (quorate_cluster, subscription, topic, partition) (max_over_time(quorate_subscription_lost_total{job="quorate", subscription!~"quorate[.]redrive[.].*"}[15m]))
+                <= max by (quorate_cluster, subscription, topic, partition) (max_over_time(quorate_subscription_lost_total{job="quorate", subscription!~"quorate[.]redrive[.].*"}[1h] offset 15m))
+            ) and on (quorate_cluster) count_over_time(up{job="quorate"}[50m] offset 20m)
           )
-            or max by (group, topic) (max_over_time(quorate_consumer_group_lost_offsets{job="quorate"}[15m])) > 0
+            or max by (quorate_cluster, group, topic) (max_over_time(quorate_consumer_group_lost_offsets{job="quorate"}[15m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: "Retention has removed messages before {{ with $labels.group }}consumer group {{ . }}{{ else }}subscription {{ $labels.subscription }}{{ end }} acknowledged them"
@@ -319,7 +320,7 @@ groups:
 
       # The range covers a queue that accepts a few messages between two scrapes.
       - alert: QuorateQueueFull
-        expr: max(max_over_time(quorate_queue_full_partitions{job="quorate"}[1m])) > 0
+        expr: max by (quorate_cluster) (max_over_time(quorate_queue_full_partitions{job="quorate"}[1m])) > 0
         for: 5m
         labels: { severity: page }
         annotations:
@@ -331,7 +332,7 @@ groups:
 
       # The range covers a change of leader.
       - alert: QuorateMessagesUnhandled
-        expr: max by (topic) (max_over_time(quorate_topic_unhandled_reported_partitions{job="quorate"}[1m])) > 0
+        expr: max by (quorate_cluster, topic) (max_over_time(quorate_topic_unhandled_reported_partitions{job="quorate"}[1m])) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -344,10 +345,10 @@ groups:
       # The other reasons end by themselves.
       - alert: QuorateRewriteBlocked
         expr: |
-          max by (reason) (
+          max by (quorate_cluster, reason) (
             quorate_rewrite_blocked_seconds{job="quorate", reason=~"subscription|snapshot|transaction|disk|paused"}
           ) > 3600
-            or max by (reason) (quorate_queue_blocked_seconds{job="quorate"}) > 3600
+            or max by (quorate_cluster, reason) (quorate_queue_blocked_seconds{job="quorate"}) > 3600
         labels: { severity: ticket }
         annotations:
           summary: "A queue, a compaction or an erasure has waited for {{ $value | humanizeDuration }}; the reason is {{ $labels.reason }}"
@@ -358,10 +359,10 @@ groups:
 
       - alert: QuorateRewriteFailed
         expr: |
-          max by (instance) (quorate_rewrite_stopped_partitions{job="quorate"}) > 0
-            or max by (instance) (increase(quorate_rewrites_failed_total{job="quorate"}[1h])) > 0
-            or (max by (instance) (quorate_rewrites_failed_total{job="quorate"}) > 0
-              and on (instance) time() - process_start_time_seconds{job="quorate"} < 3600)
+          max by (quorate_cluster, instance) (quorate_rewrite_stopped_partitions{job="quorate"}) > 0
+            or max by (quorate_cluster, instance) (increase(quorate_rewrites_failed_total{job="quorate"}[1h])) > 0
+            or (max by (quorate_cluster, instance) (quorate_rewrites_failed_total{job="quorate"}) > 0
+              and on (quorate_cluster, instance) time() - process_start_time_seconds{job="quorate"} < 3600)
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} has discarded the wrong copies of a compaction or an erasure"
@@ -371,7 +372,7 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoraterewritefailed{{ end }}
 
       - alert: QuorateSchemaDeleted
-        expr: max(quorate_topics_with_deleted_schema{job="quorate"}) > 0
+        expr: max by (quorate_cluster) (quorate_topics_with_deleted_schema{job="quorate"}) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -383,7 +384,7 @@ groups:
 
       # The range covers a change of leader.
       - alert: QuorateScheduleFailing
-        expr: max(max_over_time(quorate_schedules_failing{job="quorate"}[1m])) > 0
+        expr: max by (quorate_cluster) (max_over_time(quorate_schedules_failing{job="quorate"}[1m])) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -394,7 +395,7 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quorateschedulefailing{{ end }}
 
       - alert: QuorateTaskFailing
-        expr: max by (instance, task) (quorate_task_failing_seconds{job="quorate"}) > 300
+        expr: max by (quorate_cluster, instance, task) (quorate_task_failing_seconds{job="quorate"}) > 300
         labels: { severity: ticket }
         annotations:
           summary: "The task {{ $labels.task }} of {{ $labels.instance }} keeps failing"
@@ -405,9 +406,9 @@ groups:
 
       - alert: QuorateTaskPanicked
         expr: |
-          max by (instance) (increase(quorate_task_panics_total{job="quorate"}[1h])) > 0
-            or (max by (instance) (quorate_task_panics_total{job="quorate"}) > 0
-              and on (instance) time() - process_start_time_seconds{job="quorate"} < 3600)
+          max by (quorate_cluster, instance) (increase(quorate_task_panics_total{job="quorate"}[1h])) > 0
+            or (max by (quorate_cluster, instance) (quorate_task_panics_total{job="quorate"}) > 0
+              and on (quorate_cluster, instance) time() - process_start_time_seconds{job="quorate"} < 3600)
         labels: { severity: ticket }
         annotations:
           summary: "A background task of {{ $labels.instance }} has panicked"
@@ -417,7 +418,7 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratetaskpanicked{{ end }}
 
       - alert: QuorateTierDamaged
-        expr: max by (instance) (quorate_tier_damaged_partitions{job="quorate"}) > 0
+        expr: max by (quorate_cluster, instance) (quorate_tier_damaged_partitions{job="quorate"}) > 0
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} has found a missing or changed object in tiered storage"
@@ -429,8 +430,8 @@ groups:
       - alert: QuorateTierBlocked
         # An error stays in the inner window for 5 minutes, so 20 minutes in a row mean 15 minutes of errors.
         expr: |
-          max by (instance) (quorate_tier_blocked_seconds{job="quorate"}) > 900
-            or count_over_time((max by (instance) (increase(quorate_tier_store_errors_total{job="quorate"}[5m])) > 0)[20m:1m]) >= 20
+          max by (quorate_cluster, instance) (quorate_tier_blocked_seconds{job="quorate"}) > 900
+            or count_over_time((max by (quorate_cluster, instance) (increase(quorate_tier_store_errors_total{job="quorate"}[5m])) > 0)[20m:1m]) >= 20
         labels: { severity: ticket }
         annotations:
           summary: "Tiered storage at {{ $labels.instance }} has been blocked or failing for 15 minutes"
@@ -440,7 +441,7 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratetierblocked{{ end }}
 
       - alert: QuorateMessagesStalled
-        expr: max by (instance) (quorate_outgoing_oldest_seconds{job="quorate"}) > 10
+        expr: max by (quorate_cluster, instance) (quorate_outgoing_oldest_seconds{job="quorate"}) > 10
         for: 1m
         labels: { severity: ticket }
         annotations:
@@ -451,7 +452,7 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratemessagesstalled{{ end }}
 
       - alert: QuorateHalfMessageUndecided
-        expr: max by (instance) (quorate_half_messages_oldest_seconds{job="quorate"}) > 900
+        expr: max by (quorate_cluster, instance) (quorate_half_messages_oldest_seconds{job="quorate"}) > 900
         for: 1m
         labels: { severity: ticket }
         annotations:
@@ -462,7 +463,7 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratehalfmessageundecided{{ end }}
 
       - alert: QuorateKafkaTransactionOpen
-        expr: max by (instance) (quorate_kafka_transactions_oldest_seconds{job="quorate"}) > 900
+        expr: max by (quorate_cluster, instance) (quorate_kafka_transactions_oldest_seconds{job="quorate"}) > 900
         for: 1m
         labels: { severity: ticket }
         annotations:
@@ -474,7 +475,7 @@ groups:
 
       # The range covers a change of leader.
       - alert: QuorateSagaStuck
-        expr: max by (bus) (max_over_time(quorate_sagas_stuck{job="quorate"}[1m])) > 0
+        expr: max by (quorate_cluster, bus) (max_over_time(quorate_sagas_stuck{job="quorate"}[1m])) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -487,10 +488,10 @@ groups:
       # A group without members has usually been stopped on purpose, or abandoned. The ranges cover a change of leader.
       - alert: QuorateConsumerGroupStalled
         expr: >-
-          max by (group, topic) (max_over_time(quorate_consumer_group_lag{job="quorate"}[1m])) > 0
-          and max by (group, topic) (max_over_time(quorate_consumer_group_committed_offsets{job="quorate"}[1m]))
-          == max by (group, topic) (max_over_time(quorate_consumer_group_committed_offsets{job="quorate"}[1m] offset 5m))
-          and on (group) max by (group) (max_over_time(quorate_consumer_group_members{job="quorate"}[1m])) > 0
+          max by (quorate_cluster, group, topic) (max_over_time(quorate_consumer_group_lag{job="quorate"}[1m])) > 0
+          and max by (quorate_cluster, group, topic) (max_over_time(quorate_consumer_group_committed_offsets{job="quorate"}[1m]))
+          == max by (quorate_cluster, group, topic) (max_over_time(quorate_consumer_group_committed_offsets{job="quorate"}[1m] offset 5m))
+          and on (quorate_cluster, group) max by (quorate_cluster, group) (max_over_time(quorate_consumer_group_members{job="quorate"}[1m])) > 0
         for: 10m
         labels: { severity: ticket }
         annotations:
@@ -503,10 +504,10 @@ groups:
       # A group that commits nothing raises the alert above instead.
       - alert: QuorateConsumerGroupBehind
         expr: |
-          max by (group, topic) (max_over_time(quorate_consumer_group_oldest_seconds{job="quorate"}[1m])) > 900
-            and on (group) max by (group) (max_over_time(quorate_consumer_group_members{job="quorate"}[1m])) > 0
-            unless max by (group, topic) (quorate_consumer_group_committed_offsets{job="quorate"})
-            == max by (group, topic) (quorate_consumer_group_committed_offsets{job="quorate"} offset 5m)
+          max by (quorate_cluster, group, topic) (max_over_time(quorate_consumer_group_oldest_seconds{job="quorate"}[1m])) > 900
+            and on (quorate_cluster, group) max by (quorate_cluster, group) (max_over_time(quorate_consumer_group_members{job="quorate"}[1m])) > 0
+            unless max by (quorate_cluster, group, topic) (quorate_consumer_group_committed_offsets{job="quorate"})
+            == max by (quorate_cluster, group, topic) (quorate_consumer_group_committed_offsets{job="quorate"} offset 5m)
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -528,7 +529,7 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quorateseriesomitted{{ end }}
 
       - alert: QuorateMirrorBehind
-        expr: max(quorate_mirror_behind_seconds{job="quorate"}) > 300
+        expr: max by (quorate_cluster) (quorate_mirror_behind_seconds{job="quorate"}) > 300
         labels: { severity: ticket }
         annotations:
           summary: A mirrored topic hasn't been synced for five minutes
@@ -540,8 +541,8 @@ groups:
       - alert: QuorateBackupLate
         # The minimum ignores a node with an outdated cluster map.
         expr: |
-          min(quorate_backup_age_seconds{job="quorate"} > 0) > max(quorate_backup_alert_after_seconds{job="quorate"})
-            and max(quorate_backup_alert_after_seconds{job="quorate"}) > 0
+          min by (quorate_cluster) (quorate_backup_age_seconds{job="quorate"} > 0) > max by (quorate_cluster) (quorate_backup_alert_after_seconds{job="quorate"})
+            and max by (quorate_cluster) (quorate_backup_alert_after_seconds{job="quorate"}) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -552,7 +553,7 @@ groups:
             {{ with $externalLabels.quorate_docs_url }}{{ . }}/docs/operating/alerts.md#quoratebackuplate{{ end }}
 
       - alert: QuorateVersionsDiffer
-        expr: count(count by (version) (quorate_build_info{job="quorate"})) > 1
+        expr: count by (quorate_cluster) (count by (quorate_cluster, version) (quorate_build_info{job="quorate"})) > 1
         for: 1d
         labels: { severity: ticket }
         annotations:

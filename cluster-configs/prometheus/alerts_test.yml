@@ -1458,3 +1458,19 @@ tests:
         eval_time: 20m
       - alertname: QuorateTierBlocked
         eval_time: 25m
+
+  - name: Two clusters under one Prometheus have alerts of their own
+    interval: 15s
+    input_series:
+      - { series: 'quorate_raft_impaired_groups{job="quorate", quorate_cluster="eu", lacks="leader"}', values: '2x8 0x20' }
+      - { series: 'quorate_raft_impaired_groups{job="quorate", quorate_cluster="us", lacks="leader"}', values: '2x30' }
+    promql_expr_test:
+      - expr: count by (quorate_cluster) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{quorate_cluster="eu"}', value: 1 }
+          - { labels: '{quorate_cluster="us"}', value: 1 }
+      - expr: count by (quorate_cluster) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{quorate_cluster="us"}', value: 1 }

@@ -23,3 +23,4 @@ scrape_configs:
     static_configs:
       # listen.metrics of each node. By default it is 127.0.0.1:9090: set it to an address that Prometheus can reach.
       - targets: ["broker-1:9090", "broker-2:9090", "broker-3:9090"]
+        labels: { quorate_cluster: production }   # names the cluster in alerts and on the dashboard

@@ -123,7 +123,7 @@ class Release:
     def probe(self, host):
         (container,) = self.objects["StatefulSet", "bus"]["spec"]["template"]["spec"]["containers"]
         pre_stop = container["lifecycle"]["preStop"]["exec"]["command"]
-        host.run("curl", "--fail", "-m60", pre_stop[-1])
+        host.run("curl", "--fail", "-m60", f"127.0.0.1:9090{pre_stop[4]}")
         host.run(*pre_stop)
         for probe in (container[f"{it}Probe"] for it in ["startup", "liveness", "readiness"]):
             url = "{}:{port}{path}".format(host.data.name, **probe["httpGet"])

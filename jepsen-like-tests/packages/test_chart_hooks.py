@@ -2,8 +2,10 @@
 
 import json
 import os
+import socket
 import subprocess
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -211,15 +213,44 @@ def test_the_check_refuses_a_ready_broker_whose_metrics_it_may_not_read() -> Non
     assert "doesn't show its metrics" in done.stderr
 
 
-def test_a_pod_reserves_its_turn_before_it_stops() -> None:
-    (container,) = render_upgrade(3, "replicas=3")["StatefulSet", "bus"]["spec"]["template"]["spec"]["containers"]
-    asked = []
+SERVICES = ["bus.shop", "bus-nodes.shop", "kubernetes.default"]
 
-    def answer(path: str) -> tuple[int, str]:
-        asked.append(path)
-        return 200, ""
+
+def run_stop_hook(directory: Path, address: str, services: list[str], timeout: str = "610") -> str:
+    """Runs the hook against a broker at `address`, with a DNS that knows only `services`. Returns its output."""
+    (container,) = render()["StatefulSet", "bus"]["spec"]["template"]["spec"]["containers"]
+    assert container["livenessProbe"]["terminationGracePeriodSeconds"] == 30
+    command = container["lifecycle"]["preStop"]["exec"]["command"]
+    command[command.index("610")] = timeout
+
+    (directory / "names").write_text("".join(f"{name}.svc.cluster.local.\n" for name in services))
+    (directory / "getent").write_text(f'#!/bin/sh\ngrep -Fx "$2" {directory}/names\n')
+    (directory / "getent").chmod(0o755)
+    path = f"PATH={directory}:{os.environ['PATH']}"
+    return run("timeout", "60", "env", path, *(word.replace("127.0.0.1:9090", address) for word in command))
+
+
+@pytest.mark.parametrize("services", [SERVICES, SERVICES[1:], []], ids=["installed", "one-service-lost", "no-dns"])
+def test_a_pod_waits_for_its_turn_before_it_stops(tmp_path: Path, services: list[str]) -> None:
+    def answer(path: str) -> tuple[int, bytes]:
+        # A slow answer gives the hook the time to give up wrongly.
+        time.sleep(0.5)
+        return 200, path.encode()
 
     with serve(answer) as address:
-        run(*(it.replace("127.0.0.1:9090", address) for it in container["lifecycle"]["preStop"]["exec"]["command"]))
+        assert run_stop_hook(tmp_path, address, services) == "/readyz/replicas?wait=10m&reserve=5m"
 
-    assert asked == ["/readyz/replicas?wait=10m&reserve=5m"]
+
+@pytest.mark.parametrize("services, timeout", [(SERVICES, "1"), (SERVICES[2:], "610")], ids=["frozen", "uninstalled"])
+def test_a_pod_stops_without_its_turn(tmp_path: Path, services: list[str], timeout: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        assert run_stop_hook(tmp_path, f"127.0.0.1:{silent.getsockname()[1]}", services, timeout) == ""
+
+
+def test_every_alert_names_its_release() -> None:
+    objects = render("monitoring.enabled=true,backup.location=s3://b")
+    (endpoint,) = objects["ServiceMonitor", "bus"]["spec"]["endpoints"]
+    assert endpoint["relabelings"] == [{"action": "replace", "targetLabel": "quorate_cluster", "replacement": "shop/bus"}]
+    groups = objects["PrometheusRule", "bus"]["spec"]["groups"]
+    named = {(rule["labels"]["namespace"], rule["labels"]["service"]) for group in groups for rule in group["rules"]}
+    assert named == {("shop", "bus-nodes")}

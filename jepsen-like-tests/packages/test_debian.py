@@ -42,6 +42,15 @@ def root(buildah):
     return root
 
 
+def test_the_package_has_its_unit_and_changelog_where_debian_expects_them(tmp_path):
+    package = os.environ["QUORATE_DEB"]
+    run("dpkg-deb", "--extract", package, tmp_path)
+    assert (tmp_path / "usr/lib/systemd/system/quorate.service").exists() and not (tmp_path / "lib").exists()
+    changelog = run("dpkg-parsechangelog", "--file", tmp_path / "usr/share/doc/quorate/changelog.gz")
+    for field in run("dpkg-deb", "--field", package, "Version", "Maintainer").splitlines():
+        assert field in changelog.splitlines()
+
+
 def test_an_ordinary_user_runs_the_tutorial(root, tmp_path, request):
     run("install", "-d", "-o", "1000", "-g", "1000", root / "data")
     config = {"User": "1000:1000", "Env": ["HOME=/data", "PATH=/usr/bin:/bin"]}

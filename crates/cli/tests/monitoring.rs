@@ -50,6 +50,27 @@ fn each_alert_fires_only_under_its_condition() {
     }
 }
 
+#[test]
+fn each_alert_keeps_the_label_of_its_cluster() {
+    let alerts = file("alerts.yml");
+    for line in alerts.lines().filter(|line| !line.trim_start().starts_with('#')) {
+        for aggregation in ["sum(", "min(", "max(", "avg(", "count(", " without ("] {
+            assert!(!line.contains(aggregation), "{line}");
+        }
+        for labels in line.split(" by (").skip(1).chain(line.split(" on (").skip(1)) {
+            assert!(labels.starts_with("quorate_cluster"), "{line}");
+        }
+    }
+}
+
+/// Fills in the dashboard's variables, as Grafana does for all topics and subscriptions of a cluster.
+fn with_variables(query: &str, interval: &str, cluster: &str) -> String {
+    assert_eq!(query.matches('{').count(), query.matches("quorate_cluster=\"$cluster\"").count(), "{query}");
+    assert_eq!(query.matches("quorate_subscription_").count(), query.matches("$subscription").count(), "{query}");
+    let query = query.replace("$__rate_interval", interval).replace("$cluster", cluster);
+    query.replace("$topic", ".*").replace("$subscription", ".*")
+}
+
 /// Whether a query reads a subscription's total. Such a total is replicated with its partition and exported only by the
 /// leader, so its series moves from node to node.
 fn reads_replicated_total(query: &str) -> bool {
@@ -86,7 +107,7 @@ fn the_dashboard_shows_the_rate_of_a_replicated_total_across_changes_of_leader()
     for query in queries.filter(|query| reads_replicated_total(query)) {
         let metric = query.split(['(', '{']).find(|part| part.ends_with("_total")).unwrap();
         let series = |node: &str| format!("{metric}{{job='quorate',instance='{node}',subscription='s',partition='0'}}");
-        let rounded = format!("round({}, 0.01)", query.replace("$__rate_interval", "2m").replace("$topic", ".*"));
+        let rounded = format!("round({}, 0.01)", with_variables(query, "2m", ""));
         tests.push(json!({
             "interval": "15s",
             "input_series": [
@@ -211,7 +232,7 @@ fn wait_until_every_panel_has_data(cluster: &Cluster, prometheus: &Prometheus, d
         .flat_map(|panel| panel["targets"].as_array().into_iter().flatten());
     let queries = targets.map(|target| {
         let query = target["expr"].as_str().unwrap();
-        query.replace("$__rate_interval", "10s").replace(":15s]", ":1s]").replace("$topic", ".*")
+        with_variables(query, "10s", "production").replace(":15s]", ":1s]")
     });
     let mut empty: BTreeSet<String> = queries.collect();
     assert!(empty.len() > 30, "{empty:?}");

@@ -181,19 +181,24 @@ spec:
           resources:
             requests: { cpu: {{ quote .Values.cpu }} }
             limits: { memory: {{ .Values.memoryMiB }}Mi }
-          startupProbe: { httpGet: { path: /livez, port: 9090 }, periodSeconds: 2, failureThreshold: 900 }
-          livenessProbe: { httpGet: { path: /livez, port: 9090 }, timeoutSeconds: 5, failureThreshold: 6 }
+          # Kubernetes runs preStop after a failed probe too. A broker that hangs must not get the pod's grace period.
+          startupProbe: { httpGet: { path: /livez, port: 9090 }, periodSeconds: 2, failureThreshold: 900, terminationGracePeriodSeconds: 30 }
+          livenessProbe: { httpGet: { path: /livez, port: 9090 }, timeoutSeconds: 5, failureThreshold: 6, terminationGracePeriodSeconds: 30 }
           readinessProbe: { httpGet: { path: /readyz, port: 9090 }, timeoutSeconds: 5, periodSeconds: 5 }
           lifecycle:
-            # Waits until the cluster can spare a node, and no other pod has the turn to stop.
+            # The script is inline, because an upgrade or a rollback changes the ConfigMap before it stops this pod.
             preStop:
               exec:
                 command:
-                  - curl
-                  - --silent
-                  - --noproxy
-                  - "*"
-                  - "http://127.0.0.1:9090/readyz/replicas?wait={{ .Values.stopWaitMinutes }}m&reserve=5m"
+                  - sh
+                  - -c
+                  - {{ .Files.Get "files/pre-stop.sh" | quote }}
+                  - pre-stop
+                  - "/readyz/replicas?wait={{ .Values.stopWaitMinutes }}m&reserve=5m"
+                  - {{ mul 60 .Values.stopWaitMinutes | add 10 | quote }}
+                  - {{ .Release.Name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+                  - {{ include "quorate.domain" . }}
+                  - kubernetes.default.svc.{{ .Values.clusterDomain }}
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: config, mountPath: /config }

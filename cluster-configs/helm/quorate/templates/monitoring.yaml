@@ -1,4 +1,5 @@
 {{- if .Values.monitoring.enabled }}
+{{- $cluster := printf "%s/%s" .Release.Namespace .Release.Name }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
@@ -12,6 +13,7 @@ spec:
   endpoints:
     - port: metrics
       interval: 15s
+      relabelings: [{ action: replace, targetLabel: quorate_cluster, replacement: {{ quote $cluster }} }]
       {{- if include "quorate.adminSecret" . }}
       scheme: https
       tlsConfig:
@@ -26,16 +28,18 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{ toJson .Values.monitoring.labels }}
 {{- $own := printf `namespace=%q, service="%s-nodes"` .Release.Namespace .Release.Name }}
-spec: {{ .Files.Get "files/alerts.yml" | replace `job="quorate"` $own | nindent 2 }}
+{{- /* The Prometheus Operator routes an alert by its namespace, which an aggregation would drop. */}}
+{{- $labels := printf `labels: { namespace: %q, service: "%s-nodes",` .Release.Namespace .Release.Name }}
+spec: {{ .Files.Get "files/alerts.yml" | replace `job="quorate"` $own | replace "labels: {" $labels | nindent 2 }}
     - name: quorate-pods
       rules:
         # A pod that can't be scheduled is no target, so QuorateNodeDown misses it.
         - alert: QuoratePodMissing
           expr: (count(up{ {{- $own -}} }) or vector(0)) < {{ .Values.replicas }}
           for: 2m
-          labels: { severity: page }
+          {{ $labels }} quorate_cluster: {{ quote $cluster }}, severity: page }
           annotations:
-            summary: "A broker of {{ .Release.Namespace }}/{{ .Release.Name }} isn't scheduled"
+            summary: "A broker of {{ $cluster }} isn't scheduled"
             action: Run `kubectl describe pod` for the pending pod.
             runbook: docs/operating/alerts.md#quoratepodmissing
             runbook_url: >-
@@ -46,9 +50,9 @@ spec: {{ .Files.Get "files/alerts.yml" | replace `job="quorate"` $own | nindent 
         - alert: QuorateBackupMissing
           expr: max(quorate_backup_age_seconds{ {{- $own -}} }) == 0
           for: {{ .Values.backup.alertAfter | default "25h" }}
-          labels: { severity: ticket }
+          {{ $labels }} quorate_cluster: {{ quote $cluster }}, severity: ticket }
           annotations:
-            summary: "{{ .Release.Namespace }}/{{ .Release.Name }} has never been backed up"
+            summary: "{{ $cluster }} has never been backed up"
             action: Read the log of the last pod of the CronJob {{ .Release.Name }}-backup.
             runbook: docs/operating/alerts.md#quoratebackupmissing
             runbook_url: >-
