@@ -7,6 +7,7 @@ use super::error::{FilterError, Position, Problem};
 use super::loops::{NESTED_LOOPS_MAX, predicate_of};
 use super::message::{ATTRIBUTES, JSON, VARIABLES};
 use super::pubsub::SOURCE_PREFIX;
+use super::times;
 use crate::FILTER_NESTING_MAX;
 
 /// The function names that the parser gives to operators.
@@ -62,12 +63,15 @@ pub(crate) const FUNCTIONS: &[&str] = &[
 pub(crate) struct References {
     pub(crate) attributes: Vec<String>,
     pub(crate) reads_json: bool,
+    /// The first constant time zone that doesn't exist.
+    pub(crate) unknown_zone: Option<String>,
 }
 
 /// Checks a whole expression.
 pub(crate) fn expression(root: &Expression, source: &SourceInfo) -> Result<References, FilterError> {
     let mut attributes = Vec::new();
     let mut reads_json = false;
+    let mut unknown_zone = None;
     // The walk uses its own stack instead of recursion, because the parser doesn't limit the depth of a chain such as
     // `1 + 1 + 1`, which could overflow the thread's stack.
     let mut rest = vec![(root, 1, Vec::new())];
@@ -79,6 +83,7 @@ pub(crate) fn expression(root: &Expression, source: &SourceInfo) -> Result<Refer
         }
         attributes.extend(attribute_of(&node.expr).map(str::to_owned));
         reads_json |= matches!(&node.expr, Expr::Ident(name) if name == JSON);
+        unknown_zone = unknown_zone.or_else(|| times::unknown_zone(&node.expr).map(str::to_owned));
         if let Expr::Comprehension(expansion) = &node.expr {
             let inner = [in_scope.as_slice(), &[expansion.iter_var.as_str()]].concat();
             rest.extend(predicate_of(expansion).map(|(predicate, _)| (predicate, depth + 1, inner)));
@@ -86,7 +91,7 @@ pub(crate) fn expression(root: &Expression, source: &SourceInfo) -> Result<Refer
         }
         rest.extend(children(&node.expr).into_iter().rev().map(|part| (part, depth + 1, in_scope.clone())));
     }
-    Ok(References { attributes, reads_json })
+    Ok(References { attributes, reads_json, unknown_zone })
 }
 
 /// Whether an expression without loops names an attribute that Pub/Sub gives to dead letters.

@@ -55,6 +55,11 @@ pub(crate) enum Problem {
     UnknownVariable(String),
     #[error("there is no function {0:?}; there are has, exists, all, {list}", list = FUNCTIONS.join(", "))]
     UnknownFunction(String),
+    #[error(
+        "there is no time zone {0:?}; expected a name of the IANA database, such as Europe/Berlin, or an offset such \
+         as +08:00"
+    )]
+    UnknownZone(String),
     #[error("the only loops are exists and all: exists_one, map and filter can't be used")]
     Loop,
     #[error("more than {NESTED_LOOPS_MAX} loops are nested, which is the limit")]

@@ -116,6 +116,38 @@ fn timestamp_fields_are_in_utc_unless_a_zone_is_given() {
 }
 
 #[test]
+fn time_zones_come_from_the_database_of_schedules() {
+    let time: jiff::Timestamp = "2027-01-15T16:00:00Z".parse().expect("a time");
+    for zone in ["America/Vancouver", "America/Winnipeg", "Africa/Casablanca", "europe/berlin"] {
+        let hour = super::time_zone(zone).expect(zone).to_datetime(time).hour().to_string();
+        let data = format!(r#"{{"at": "{time}", "zones": ["{zone}"]}}"#);
+        let in_loop = format!("json.zones.all(zone, timestamp(json.at).getHours(zone) == {hour})");
+        assert_rendered(&data, &[(&format!("timestamp(json.at).getHours('{zone}')"), &hour), (&in_loop, "true")]);
+    }
+    assert_rendered(
+        "0",
+        &[
+            ("[timestamp(json).getFullYear('-00:30'), timestamp(json).getMinutes('-03:20')]", "[1969,40]"),
+            ("[timestamp(json).getHours(''), timestamp(json).getHours('02:00')]", "[0,2]"),
+            ("timestamp('9999-12-31T23:00:00Z').getHours('Asia/Tokyo')", "8"),
+        ],
+    );
+}
+
+#[test]
+fn an_unknown_constant_zone_is_refused_only_in_a_new_expression() {
+    for zone in ["Asia/Beijing", "UTC+8", "+24:00", "localtime"] {
+        let text = format!("[1].all(n, publish_time.getHours('{zone}') == 9)");
+        for error in [Filter::compile_new(&text).map(drop), Template::compile_new(&text).map(drop)] {
+            assert!(error.is_err_and(|error| error.to_string().contains(&format!("no time zone {zone:?}"))), "{zone}");
+        }
+        let failure = Filter::compile(&text).expect("stored").matches(&Message::sample(&record("")));
+        assert!(failure.is_err_and(|failure| failure.to_string().contains("unknown time zone")), "{zone}");
+    }
+    assert!(Filter::compile("duration('1h').getHours('UTC') == 1").is_err());
+}
+
+#[test]
 fn exists_and_all_test_the_items_of_a_list() {
     assert_rendered(
         r#"{"lines": [{"sku": "tea", "tags": []}, {"sku": "pot", "n": 2, "tags": ["new", "pot"]}], "none": []}"#,

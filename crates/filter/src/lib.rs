@@ -21,6 +21,8 @@ mod pubsub;
 mod template;
 #[cfg(test)]
 mod tests;
+mod times;
+mod zones;
 
 use self::cost::Cost;
 use self::error::Problem;
@@ -28,6 +30,7 @@ pub use self::error::{FilterError, FilterFailure};
 pub use self::message::Message;
 use self::program::{Program, to_bool};
 pub use self::template::Template;
+pub use self::zones::{time_zone, time_zone_version};
 
 /// Maximum nesting depth of a filter expression. Limits its stack use.
 const FILTER_NESTING_MAX: u16 = 32;
@@ -54,10 +57,10 @@ impl Filter {
         Ok(filter)
     }
 
-    /// Compiles the filter of a request. Also rejects one whose estimated cost is too high.
+    /// Compiles the filter of a request. Also rejects one that is too costly, or names an unknown time zone.
     pub fn compile_new(text: &str) -> Result<Self, FilterError> {
         let filter = Self::compile(text)?;
-        filter.program.check_estimate().map(|()| filter)
+        filter.program.check_new().map(|()| filter)
     }
 
     /// The text from which the filter was compiled.

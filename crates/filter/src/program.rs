@@ -19,14 +19,15 @@ use super::cost::{Cost, ESTIMATE_MAX};
 use super::error::{FilterError, FilterFailure, Problem};
 use super::loops::{self, LOOP_PREFIX, Loop, NESTED_LOOPS_MAX, Scope};
 use super::message::{ATTRIBUTES, JSON, Message};
-use super::numbers;
+use super::{numbers, times};
 use crate::FILTER_NESTING_MAX;
 
-/// CEL's standard functions, and the functions of [`numbers`]. Not all are available to users: [`check`] rejects a call
-/// of any function that isn't in its own list.
+/// CEL's standard functions, and the functions of [`numbers`] and [`times`]. Not all are available to users: [`check`]
+/// rejects a call of any function that isn't in its own list.
 static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib().with_optional_support(false);
     numbers::declare(&mut env).expect("the standard functions have other names or types");
+    times::declare(&mut env).expect("the standard functions have other names");
     Arc::new(env)
 });
 
@@ -42,6 +43,7 @@ pub(crate) struct Program {
     loops: Vec<Loop>,
     /// Whether the expression names an attribute that Pub/Sub gives to dead letters.
     names_pubsub_source: bool,
+    unknown_zone: Option<String>,
 }
 
 /// Resolves the variables of one evaluation. The costs that depend on `json` or on a loop's item are charged when that
@@ -71,7 +73,7 @@ impl Program {
             parsed.map_err(|_| Problem::Unreadable)?.map_err(|errors| FilterError::syntax(&errors))?;
         let references = check::expression(&expression, &source)?;
         let (program, _) = Self::build(expression, &[JSON.to_owned()], analyse);
-        Ok((program, references))
+        Ok((Self { unknown_zone: references.unknown_zone.clone(), ..program }, references))
     }
 
     /// Prepares a checked expression for evaluation. Also returns whether its value may be JSON data.
@@ -85,7 +87,8 @@ impl Program {
         let cost = analyse(&expression);
         let names_pubsub_source = check::names_pubsub_source(&expression);
         let is_json = numbers::rewrite(&mut expression, json_variables);
-        (Self { expression, cost, loops, names_pubsub_source }, is_json)
+        times::rewrite(&mut expression);
+        (Self { expression, cost, loops, names_pubsub_source, unknown_zone: None }, is_json)
     }
 
     /// The cost for the worst possible message, with one iteration of each loop.
@@ -93,8 +96,11 @@ impl Program {
         self.cost.estimate() + self.loops.iter().map(Loop::estimate).sum::<usize>()
     }
 
-    /// Rejects the expression if its estimate is above [`ESTIMATE_MAX`].
-    pub(crate) fn check_estimate(&self) -> Result<(), FilterError> {
+    /// Applies the rules that a stored expression may break: known time zones, and an estimate up to [`ESTIMATE_MAX`].
+    pub(crate) fn check_new(&self) -> Result<(), FilterError> {
+        if let Some(name) = &self.unknown_zone {
+            return Err(Problem::UnknownZone(name.clone()).into());
+        }
         let estimate = self.estimate();
         if estimate > ESTIMATE_MAX { Err(Problem::TooCostly { estimate }.into()) } else { Ok(()) }
     }

@@ -19,10 +19,10 @@ impl Template {
         Program::parse(text, Cost::of_template).map(|(program, _)| Self(program))
     }
 
-    /// Compiles the template of a request. Also rejects one whose estimated cost is too high.
+    /// Compiles the template of a request. Also rejects one that is too costly, or names an unknown time zone.
     pub fn compile_new(text: &str) -> Result<Self, FilterError> {
         let template = Self::compile(text)?;
-        template.0.check_estimate().map(|()| template)
+        template.0.check_new().map(|()| template)
     }
 
     /// Evaluates the template. A string or bytes are returned unchanged, any other value as JSON.

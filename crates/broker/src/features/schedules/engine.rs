@@ -4,7 +4,6 @@
 mod cron;
 mod times;
 mod timetable;
-mod zones;
 
 use std::sync::Arc;
 
@@ -15,7 +14,6 @@ use quorate_model::{DeliveryOptions, PartitionMachine, Record, ScheduleName};
 
 pub(crate) use self::times::{LATE_AFTER_MS, Times};
 pub(crate) use self::timetable::{Timetable, Visit, Visited};
-pub(crate) use self::zones::time_zone_version;
 
 /// The attribute with the name of the schedule.
 pub(crate) const NAME_ATTRIBUTE: &str = "quorate.schedule";

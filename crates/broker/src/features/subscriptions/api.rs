@@ -97,7 +97,8 @@ impl Session {
         let mut settings = controls::settings_of(&subscription, |_| true)?;
         settings.retain(|_, value| value.is_some());
         settings.extend(self.default_start(topic.id).into_iter().filter(|_| !has_start));
-        let route = self.route(subscription.route).await?;
+        let stored = subscriptions::convert::stored_expressions(&self.cluster.map.current(), name.as_str());
+        let route = self.route(subscription.route, &stored).await?;
 
         let mut new = NewSubscription {
             time_ms: self.cluster.env.wall_clock_ms(),
@@ -113,7 +114,7 @@ impl Session {
             retry: subscriptions::convert::retry_policy(subscription.retry_policy)?,
             dead_letter: self.dead_letter(subscription.dead_letter_policy).await?,
             ordered: subscription.ordered,
-            filter: subscriptions::convert::filter(subscription.filter)?,
+            filter: subscriptions::convert::filter(subscription.filter, &stored)?,
             labels: subscription.labels,
         };
         new.check()?;
@@ -224,7 +225,8 @@ impl Session {
         if let (Some(Some(policy)), PolicyOrigin::Request) = (&dead_letter, origin) {
             self.check_changed_dead_letter_topic(&name, policy.topic).await?;
         }
-        let route = if is_meant("route") { self.route(given.route).await? } else { None };
+        let stored = subscriptions::convert::stored_expressions(&self.cluster.map.current(), name.as_str());
+        let route = if is_meant("route") { self.route(given.route, &stored).await? } else { None };
 
         let change = SubscriptionChange {
             request_id,
@@ -233,7 +235,7 @@ impl Session {
             ack_deadline_ms: ack_deadline.transpose()?,
             retry,
             dead_letter,
-            filter: is_meant("filter").then(|| subscriptions::convert::filter(given.filter)).transpose()?,
+            filter: is_meant("filter").then(|| subscriptions::convert::filter(given.filter, &stored)).transpose()?,
             labels: is_meant("labels").then_some(given.labels),
         };
         let command = match route {
@@ -283,7 +285,7 @@ impl Session {
         deadline: Deadline,
     ) -> Result<v1::TestRouteResponse, ApiError> {
         let source = self.named_topic(&request.topic, "topic").await?;
-        let route = self.route(request.route).await?.ok_or_else(|| ApiError::missing("route"))?;
+        let route = self.route(request.route, &[]).await?.ok_or_else(|| ApiError::missing("route"))?;
         Trial::new(&self.cluster, &request.filter, &route)?.run(&source, request.last, deadline).await
     }
 
@@ -300,13 +302,13 @@ impl Session {
         Ok(Some(DeadLetterPolicy { topic, max_attempts }))
     }
 
-    async fn route(&self, wire: Option<v1::Route>) -> Result<Option<Route>, ApiError> {
+    async fn route(&self, wire: Option<v1::Route>, stored: &[String]) -> Result<Option<Route>, ApiError> {
         let Some(wire) = wire else { return Ok(None) };
         let mut topics = Vec::with_capacity(wire.to.len());
         for to in &wire.to {
             topics.push(self.named_topic(&to.topic, "route.to").await?.id);
         }
-        let route = subscriptions::convert::route(wire, topics)?;
+        let route = subscriptions::convert::route(wire, topics, stored)?;
         route.check().map_err(MetaRejected::from)?;
         Ok(Some(route))
     }

@@ -88,7 +88,7 @@ fn wire_route(route: &Route, topic_name: impl Fn(TopicId) -> Option<String>) -> 
 
 /// Parses a route. `topics` are the ids of its destinations, in request order. Its expressions are validated here,
 /// because the metadata group only checks their length.
-pub(crate) fn route(wire: v1::Route, topics: Vec<TopicId>) -> Result<Route, ApiError> {
+pub(crate) fn route(wire: v1::Route, topics: Vec<TopicId>, stored: &[String]) -> Result<Route, ApiError> {
     let strategy = match v1::RouteStrategy::try_from(wire.strategy) {
         Ok(v1::RouteStrategy::Unspecified | v1::RouteStrategy::First) => Strategy::First,
         Ok(v1::RouteStrategy::Turns) => Strategy::Turns,
@@ -104,7 +104,8 @@ pub(crate) fn route(wire: v1::Route, topics: Vec<TopicId>) -> Result<Route, ApiE
     let others = [("route.ordering_key", &wire.ordering_key), ("route.data", &wire.data)];
     let others = others.into_iter().filter(|(_, text)| !text.is_empty()).map(|(field, text)| (field.to_owned(), text));
     for (field, text) in attributes.chain(others) {
-        Template::compile_new(text).map_err(|error| ApiError::from(error.of(field)))?;
+        let compile = if stored.contains(text) { Template::compile } else { Template::compile_new };
+        compile(text).map_err(|error| ApiError::from(error.of(field)))?;
     }
     // The names must be valid as message attributes.
     let names = wire.set_attributes.keys().map(|name| (name.clone(), String::new()));
@@ -131,10 +132,22 @@ pub(crate) fn ack_deadline_ms(wire: Option<prost_types::Duration>) -> Result<u64
     wire.map_or(Ok(ACK_DEADLINE_MS_DEFAULT), |duration| milliseconds(duration, "ack_deadline"))
 }
 
+/// The expressions that a subscription or route has. They are exempt from the rules for new ones, so that a client can
+/// send its definition again unchanged.
+pub(crate) fn stored_expressions(map: &quorate_model::ClusterMap, name: &str) -> Vec<String> {
+    let Some(subscription) = map.subscription(name) else { return Vec::new() };
+    let mut texts = vec![subscription.filter.clone()];
+    if let Some(route) = map.routes.get(&subscription.id) {
+        texts.extend(route.set.values().chain([&route.ordering_key, &route.data]).cloned());
+    }
+    texts
+}
+
 /// Validates a filter. This happens here because the metadata group only checks its length.
-pub fn filter(text: String) -> Result<String, ApiError> {
+pub(crate) fn filter(text: String, stored: &[String]) -> Result<String, ApiError> {
     if !text.is_empty() {
-        Filter::compile_new(&text)?;
+        let compile = if stored.contains(&text) { Filter::compile } else { Filter::compile_new };
+        compile(&text)?;
     }
     Ok(text)
 }
@@ -241,5 +254,14 @@ mod tests {
         assert_eq!(start(None).ok(), Some(Start::Latest));
         let refused = start(Some(v1::Position { position: None })).expect_err("refused");
         assert_eq!(refused.reason(), Reason::InvalidPosition);
+    }
+
+    #[test]
+    fn an_unknown_time_zone_is_refused_unless_the_expression_is_stored_already() {
+        let text = "publish_time.getHours('Asia/Beijing') == 9".to_owned();
+        let wire = || v1::Route { data: text.clone(), ..Default::default() };
+        let stored = std::slice::from_ref(&text);
+        assert!(filter(text.clone(), &[]).is_err() && route(wire(), Vec::new(), &[]).is_err());
+        assert!(filter(text.clone(), stored).is_ok() && route(wire(), Vec::new(), stored).is_ok());
     }
 }

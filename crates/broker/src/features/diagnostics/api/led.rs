@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures::stream::{self, StreamExt};
 use quorate_consensus::RaftGroup;
+use quorate_filter::time_zone_version;
 use quorate_model::{ClusterMap, PartitionId, SubscriptionId, SubscriptionInfo, TopicId};
 use quorate_proto::internal::{
     FetchSummariesRequest, FetchSummariesResponse, LedPartition, LedSubscription, ReachedShare,
@@ -15,7 +16,6 @@ use super::kafka_clients;
 use crate::delivery;
 use crate::features::diagnostics::engine::history::Baseline;
 use crate::features::kafka::engine::coordinator::consumer_groups;
-use crate::features::schedules::engine::time_zone_version;
 use crate::platform::limits::{PEER_CALLS_AT_ONCE, STATUS_TIMEOUT};
 use crate::routing::status::offsets;
 use crate::session::broker::Broker;

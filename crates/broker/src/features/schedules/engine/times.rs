@@ -3,9 +3,10 @@
 use croner::Cron;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use quorate_model::Reason;
 use quorate_model::meta::schedules::{Missed, Timing};
 
-use super::{cron, zones};
+use super::cron;
 use crate::platform::error::ApiError;
 
 /// An occurrence that is overdue by more than this counts as missed during downtime, and the schedule's policy decides
@@ -35,7 +36,7 @@ pub(crate) struct Due {
 impl Times {
     pub(crate) fn of(timing: &Timing) -> Result<Self, ApiError> {
         match timing {
-            Timing::Cron { expression, zone } => Ok(Self::Cron(Box::new(cron::parse(expression)?), zones::find(zone)?)),
+            Timing::Cron { expression, zone } => Ok(Self::Cron(Box::new(cron::parse(expression)?), find_zone(zone)?)),
             Timing::Interval(interval_ms) => Ok(Self::interval(*interval_ms, 0)),
             Timing::IntervalFrom { interval_ms, start_ms } => Ok(Self::interval(*interval_ms, *start_ms)),
         }
@@ -164,6 +165,13 @@ impl Times {
 
 fn timestamp(time_ms: u64) -> Option<Timestamp> {
     Timestamp::from_millisecond(i64::try_from(time_ms).ok()?).ok()
+}
+
+fn find_zone(name: &str) -> Result<TimeZone, ApiError> {
+    quorate_filter::time_zone(name).ok_or_else(|| {
+        let expected = "a name of the IANA database, such as Europe/Berlin";
+        ApiError::invalid(Reason::InvalidArgument, "time_zone", name, expected)
+    })
 }
 
 /// The time that the clocks of a zone show at an instant, written as if it were in UTC.
