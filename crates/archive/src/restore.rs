@@ -49,6 +49,14 @@ pub struct Options {
     pub strict: bool,
     /// Restores the backup of a secured cluster into an open one.
     pub accept_exposure: bool,
+    /// Receives the step that the restore has begun last.
+    pub step: tokio::sync::watch::Sender<String>,
+}
+
+impl Options {
+    fn begin_step(&self, step: impl Into<String>) {
+        self.step.send_replace(step.into());
+    }
 }
 
 /// The result of [`restore`].
@@ -133,6 +141,7 @@ pub struct Damage {
 /// If a name is taken, secured data would become public, the run or its cluster map is damaged, or the cluster fails.
 /// Incomplete topics stay closed.
 pub async fn restore(store: &Store, client: &Client, options: &Options, warn: impl Fn(&str)) -> Result<Restored> {
+    options.begin_step("reading the backup's settings and the cluster's");
     let restorer = Restorer::new(store, Cluster::new(client), options).await?;
     let run = restorer.first_run();
     let target = &restorer.target;
@@ -151,6 +160,7 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     if options.with_access {
         restorer.restore_access(ca, &mut report).await?;
     }
+    options.begin_step("creating topics and subscriptions");
     let map = copy_settings(target, &originals).await?;
     let copies: Vec<TopicPair<'_>> =
         originals.iter().filter_map(|original| Some((original, original.importing_in(&map)?))).collect();
@@ -159,7 +169,9 @@ pub async fn restore(store: &Store, client: &Client, options: &Options, warn: im
     }
 
     let outcomes = restorer.restore_partitions(&copies, &map).await?;
+    options.begin_step("copying blobs");
     let blobs = restorer.import_blobs(blobs, &map).await?;
+    options.begin_step("opening the topics");
     let complete = restorer.report_imports(&copies, outcomes, blobs, &mut report);
     let (consumer_groups, notes) = restorer.consumer_groups(complete.clone()).await?;
     report.not_restored.extend(notes);

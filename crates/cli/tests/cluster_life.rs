@@ -194,6 +194,7 @@ fn a_cluster_grows_to_five_nodes_and_shrinks_again_while_its_metadata_leader_die
     cluster.run(&["node", "remove", "1"]).fails(1, &["NODE_IN_USE", "drain"]);
     cluster.run(&["node", "drain", "1"]).fails(1, &["TOO_FEW_NODES", "orders"]);
     cluster.wait_healthy();
+    assert_no_error_is_logged(&cluster);
     traffic.verify("3 → 5 → 3 nodes");
 }
 
@@ -222,10 +223,7 @@ fn a_dead_node_is_replaced_and_every_node_is_restarted_in_turn() {
     assert_eq!(rolled.matches(" restarted\n").count(), 3, "each node, once: {rolled}");
     cluster.wait_healthy();
     cluster.run(&["cluster", "rebalance", "--dry-run"]).ok();
-    for node in [1, 2] {
-        let log = std::fs::read_to_string(cluster.node(node).config.with_file_name("server.log")).unwrap();
-        assert!(!log.contains("group died"), "node {node}: {log}");
-    }
+    assert_no_error_is_logged(&cluster);
     traffic.verify("a node replaced, then all restarted");
 }
 
@@ -258,6 +256,35 @@ fn a_rolling_restart_continues_when_a_node_rejoins_under_a_new_id() {
     let _replacement = cluster.start_server(2, &[]);
     let rolled = crate::support::finish(roll, &arguments).ok().text();
     assert_eq!(rolled.matches("host 127.0.0.1\n").count(), 3, "{rolled}");
+}
+
+#[test]
+fn a_rolling_restart_reports_a_dead_node_and_prints_the_command_that_continues() {
+    let cluster = Cluster::start(3);
+    let directory = tempfile::tempdir().unwrap();
+    let file = |name: &str| std::fs::read_to_string(directory.path().join(name)).unwrap_or_default();
+    // The first restart of node 2 leaves it dead.
+    let script =
+        "echo $1 >> restarts; if [ $1 = 2 ] && mkdir tried; then quorate dev kill 2; else quorate dev restart $1; fi";
+    std::fs::write(directory.path().join("restart"), script).unwrap();
+
+    let interrupted = "quorate cluster roll --run 'sh restart {node}' 2> errors & roll=$!
+        until grep -q 'waiting: node 2 is down' errors; do kill -0 $roll; sleep 0.1; done; kill $roll; ! wait $roll";
+    shell(&cluster, directory.path(), interrupted);
+    cluster.line("dev restart 2").ok();
+    let errors = file("errors");
+    shell(&cluster, directory.path(), errors.split_once("continue with: ").expect(&errors).1);
+    assert_eq!(file("restarts"), "1\n2\n2\n3\n");
+
+    cluster.line("cluster roll --run true --nodes 1,7").fails(2, &["no node 7"]);
+    assert_no_error_is_logged(&cluster);
+}
+
+fn assert_no_error_is_logged(cluster: &Cluster) {
+    for node in &cluster.nodes {
+        let log = std::fs::read_to_string(&node.log).unwrap();
+        assert_eq!(log.lines().find(|line| line.contains(" ERROR ")), None, "node {}", node.id);
+    }
 }
 
 #[test]

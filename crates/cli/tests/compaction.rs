@@ -125,3 +125,16 @@ fn a_route_skips_a_message_that_its_compacted_target_refuses() {
     }
     assert_eq!(cluster.line("read table --from earliest --count 1 -o raw").ok().text(), "kept\n");
 }
+
+#[test]
+fn a_compaction_that_waits_for_a_lag_says_until_when() {
+    let cluster = Cluster::start(1);
+    cluster.line("topic create t --compact").ok();
+    set(&cluster, "t", "min.compaction.lag.ms", "3600000");
+    cluster.line("pub t old new --key a").ok();
+    eventually("the wait has its reason", || {
+        let waited =
+            cluster.line("topic compact t --wait --wait-timeout 1s").fails(3, &["`quorate topic get t` shows"]);
+        waited.err.contains("see every message, until 2").then_some(())
+    });
+}

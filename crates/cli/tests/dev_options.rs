@@ -132,3 +132,13 @@ fn the_demo_uses_its_own_names_and_leaves_the_users_topics_and_messages_alone() 
         assert_eq!(Vec::from_iter(names.filter(|name| !name.starts_with("demo.") && !name.starts_with('_'))), [own]);
     }
 }
+
+#[test]
+fn a_development_node_keeps_the_smallest_reserve() {
+    let cluster = Cluster::start(1);
+    let config = cluster.node(1).config.to_str().unwrap();
+    let mut check = cluster.user().command(&["server", "check", "--config", config]);
+    let report = check.env_remove("QUORATE_STORAGE_MAX_RESERVE_BYTES").output().unwrap().stdout;
+    assert!(String::from_utf8(report).unwrap().contains("storage.max_reserve_bytes = \"256MiB\""));
+    assert!((1..=256 << 20).contains(&cluster.metric("quorate_disk_reserve_bytes")));
+}

@@ -85,6 +85,7 @@ mod streams;
 mod subscribe;
 mod support;
 mod switches;
+mod targets;
 mod teams;
 mod telemetry;
 mod terminal;

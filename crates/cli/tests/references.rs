@@ -44,7 +44,8 @@ fn describe(user: &User, command: &[&str], out: &mut String) {
     let level = if command.len() > 1 { "###" } else { "##" };
     writeln!(out, "{level} {}\n\n```text\n{}\n```\n", [&["quorate"], command].concat().join(" "), own.trim()).unwrap();
 
-    let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    let is_listing = |section: &&str| section.lines().next().is_some_and(|heading| heading.ends_with("ommands:"));
+    let listed = help.split("\n\n").filter(is_listing).flat_map(str::lines);
     let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     for name in names.filter(|name| !name.is_empty() && *name != "help") {
         describe(user, &[command, &[name]].concat(), out);

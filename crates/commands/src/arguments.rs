@@ -41,7 +41,10 @@ use crate::commands::trace::TraceMessage;
 use crate::commands::transaction::TransactionCommand;
 use crate::connect::Connect;
 use crate::output::Format;
-use clap::{Arg, Parser, Subcommand};
+use clap::error::ErrorKind;
+use clap::{Arg, CommandFactory, FromArgMatches, Parser, Subcommand};
+use std::ffi::OsStr;
+use std::fmt::Write as _;
 
 /// A replicated message broker: server and client in one binary.
 #[derive(Debug, Parser)]
@@ -62,6 +65,61 @@ pub(crate) struct Arguments {
 pub(crate) const COMMON: &str = "Common options";
 
 const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 wrong usage, 3 partial result, 10 unhealthy cluster.";
+
+/// The headings of `quorate --help`, each with its commands.
+const GROUPS: [(&str, &str); 4] = [
+    ("Everyday commands", "dev topic subscription pub sub read message dlq trace apply diagnose explain context"),
+    ("Messaging commands", "schedule route schema transaction request reply saga stream kv group kafka"),
+    ("Operating commands", "server gateway cluster node partition access backup restore mirror master-key generate"),
+    ("Other commands", "bench blob keyring ledger completion version"),
+];
+
+impl Arguments {
+    /// Parses the arguments and the environment of this process. The parser returns help as an error.
+    pub(crate) fn of_process() -> Result<Self, clap::Error> {
+        // An empty environment variable counts as unset, as it does in the SDKs.
+        let arguments = Self::parse_ignoring(OsStr::is_empty)?;
+        // The environment's credentials belong to the environment's cluster.
+        if arguments.connect.names_context() { Self::parse_ignoring(|_| true) } else { Ok(arguments) }
+    }
+
+    /// Parses the arguments without the environment variables whose values are to be ignored.
+    fn parse_ignoring(is_ignored: fn(&OsStr) -> bool) -> Result<Self, clap::Error> {
+        let without_ignored = |argument: Arg| match argument.get_env().and_then(std::env::var_os) {
+            Some(value) if is_ignored(&value) => argument.env(None::<&str>),
+            _ => argument,
+        };
+        let parser = || Self::command().mut_args(without_ignored);
+        let matches = match parser().try_get_matches() {
+            // Grouping renders help, so other commands don't pay for it.
+            Err(error) if is_help(&error) => with_groups(parser()).try_get_matches(),
+            matches => matches,
+        };
+        Self::from_arg_matches(&matches?)
+    }
+}
+
+fn is_help(error: &clap::Error) -> bool {
+    matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand)
+}
+
+/// Lists the commands under the headings of [`GROUPS`]. The parser can only list them under one.
+fn with_groups(parser: clap::Command) -> clap::Command {
+    let style = *parser.get_styles().get_header();
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
+    for (heading, names) in GROUPS {
+        let commands = names.split(' ').filter_map(|name| parser.find_subcommand(name).cloned());
+        let mut group = clap::Command::new("group")
+            .subcommands(commands.enumerate().map(|(position, command)| command.display_order(position)))
+            .disable_help_subcommand(true)
+            .help_template("{subcommands}");
+        _ = writeln!(template, "{style}{heading}:{style:#}\n{}", group.render_help().ansi());
+    }
+    parser
+        .mut_subcommands(|command| command.hide(true))
+        .override_usage("quorate [OPTIONS] <COMMAND>")
+        .help_template(template + "{all-args}{after-help}")
+}
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -183,7 +241,7 @@ pub(crate) fn one_of(what: &str, values: &[impl ToString]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::{Command, CommandFactory};
+    use clap::Command;
 
     fn check(command: &Command) {
         let name = command.get_name();
@@ -192,6 +250,16 @@ mod tests {
             assert!(argument.get_help().is_some(), "{} of {name} has no help", argument.get_id());
         }
         command.get_subcommands().for_each(check);
+    }
+
+    #[test]
+    fn every_command_is_in_one_group_of_the_help() {
+        let parser = Arguments::command();
+        let mut commands = Vec::from_iter(parser.get_subcommands().map(Command::get_name));
+        let mut grouped = Vec::from_iter(GROUPS.iter().flat_map(|group| group.1.split(' ')));
+        commands.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(commands, grouped);
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! Connection options, and the clients built from them.
 
 use crate::arguments::COMMON;
-use crate::context::{self, Context, Tls};
+use crate::context::{self, Context, Contexts, SERVER_VARIABLE, Tls};
 use crate::failure::Failure;
 use clap::Args;
 use quorate_client::{Client, RetrySettings};
 use quorate_model::period::parse_duration;
 use std::path::PathBuf;
+use std::sync::Once;
 use std::time::Duration;
 
 /// Options of every command that talks to a cluster.
@@ -14,8 +15,12 @@ use std::time::Duration;
 pub struct Connect {
     /// Address of one or more nodes, separated by commas; one that is reachable is enough. Used instead of the selected
     /// context and its TLS settings
-    #[arg(long, global = true, help_heading = COMMON, env = "QUORATE_SERVER", value_name = "HOST:PORT", value_delimiter = ',')]
+    #[arg(long, global = true, help_heading = COMMON, env = SERVER_VARIABLE, value_name = "HOST:PORT", value_delimiter = ',')]
     server: Vec<String>,
+
+    /// Context to use instead of the selected one. The environment variables of these options are then ignored
+    #[arg(long, global = true, help_heading = COMMON, value_name = "NAME")]
+    context: Option<String>,
 
     /// Connect with TLS, and trust the certificate authorities of this system
     #[arg(long, global = true, help_heading = COMMON)]
@@ -58,6 +63,27 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Connect {
+    pub(crate) fn names_context(&self) -> bool {
+        self.context.is_some()
+    }
+
+    /// Chooses the cluster: by `--server` or `--context`, else by the environment, else by the selected context.
+    pub(crate) fn target(&self) -> Result<Context, Failure> {
+        static CHECKED: Once = Once::new();
+        let is_from_environment = std::env::var(SERVER_VARIABLE).is_ok_and(|servers| servers == self.server.join(","));
+        match &self.context {
+            Some(name) if self.server.is_empty() => context::named(name),
+            Some(_) => Err(Failure::usage("--context and --server both name a cluster").advise("leave out one")),
+            None => {
+                // A command that is given its addresses must work without a readable file of contexts.
+                if is_from_environment && let Ok(contexts) = Contexts::load() {
+                    CHECKED.call_once(|| contexts.warn_if_overridden());
+                }
+                context::target(&self.server)
+            }
+        }
+    }
+
     /// Builds a client that connects in the background. Needs a tokio runtime.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         self.client_with(RetrySettings { total: self.timeout(), ..RetrySettings::default() })
@@ -80,7 +106,7 @@ impl Connect {
     /// Builds the proxy through which the gateway forwards its callers' requests. It gets neither this user's API key
     /// nor certificate, so that no caller acts with this user's rights.
     pub fn proxy(&self) -> Result<quorate_client::Proxy, Failure> {
-        let target = context::target(&self.server)?;
+        let target = self.target()?;
         let builder = Client::builder().servers(target.servers);
         let builder = match self.tls(target.tls)? {
             Some(tls) => builder.tls(Tls { cert_file: None, cert_key_file: None, ..tls }.settings()),
@@ -91,19 +117,19 @@ impl Connect {
 
     /// The addresses of the nodes, unless the connections to them use TLS.
     pub fn plaintext_servers(&self) -> Result<Vec<String>, Failure> {
-        let target = context::target(&self.server)?;
+        let target = self.target()?;
         Ok(if self.tls(target.tls)?.is_some() { Vec::new() } else { target.servers })
     }
 
     /// Whether no request can cross the network in plaintext. A client with a key and no TLS uses only loopback.
     pub(crate) fn is_private(&self) -> Result<bool, Failure> {
-        let target = context::target(&self.server)?;
+        let target = self.target()?;
         Ok(self.tls(target.tls)?.is_some() || self.key_file().or(target.key_file).is_some())
     }
 
     /// Builds a client with these retry settings.
     pub(crate) fn client_with(&self, retry: RetrySettings) -> Result<Client, Failure> {
-        let target = context::target(&self.server)?;
+        let target = self.target()?;
         build(
             Context {
                 tls: self.tls(target.tls)?,
@@ -117,15 +143,14 @@ impl Connect {
     /// Merges the TLS options of the command line with the context's settings, which they override. Returns `None` if
     /// neither asks for TLS.
     pub(crate) fn tls(&self, context: Option<Tls>) -> Result<Option<Tls>, Failure> {
-        let ca_file = self.ca_file.clone().filter(|path| !path.as_os_str().is_empty());
         let server_name = self.server_name.clone().filter(|name| !name.is_empty());
-        if !self.tls && ca_file.is_none() && context.is_none() {
+        if !self.tls && self.ca_file.is_none() && context.is_none() {
             let failure = Failure::usage("--server-name (or QUORATE_SERVER_NAME) has no effect without TLS");
             return server_name.map_or(Ok(None), |_| Err(failure.advise("add --ca-file or --tls")));
         }
         let context = context.unwrap_or_default();
         // `--tls` selects the system's CAs instead of the context's.
-        let ca_file = ca_file.or(context.ca_file.filter(|_| !self.tls));
+        let ca_file = self.ca_file.clone().or(context.ca_file.filter(|_| !self.tls));
         let (cert_file, cert_key_file) = match (&self.cert_file, &self.cert_key_file) {
             (None, None) => (context.cert_file, context.cert_key_file),
             given => (given.0.clone(), given.1.clone()),
@@ -137,7 +162,10 @@ impl Connect {
     pub(crate) fn command_line(&self, arguments: &[&str]) -> String {
         let text = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
         let options = [
-            ("--server", self.server.join(",")),
+            match &self.context {
+                Some(name) => ("--context", name.clone()),
+                None => ("--server", self.server.join(",")),
+            },
             ("--ca-file", text(&self.ca_file)),
             ("--server-name", self.server_name.clone().unwrap_or_default()),
             ("--cert-file", text(&self.cert_file)),
@@ -153,9 +181,8 @@ impl Connect {
         shlex::Quoter::new().allow_nul(true).join(words).expect("only a zero byte can fail, and it is allowed")
     }
 
-    /// Returns `--key-file`, unless it is empty.
     pub(crate) fn key_file(&self) -> Option<PathBuf> {
-        self.key_file.clone().filter(|path| !path.as_os_str().is_empty())
+        self.key_file.clone()
     }
 
     pub(crate) fn timeout(&self) -> Duration {

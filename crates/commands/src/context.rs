@@ -2,6 +2,7 @@
 
 use crate::directories;
 use crate::failure::Failure;
+use crate::terminal::notice;
 use quorate_client::TlsSettings;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -9,6 +10,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+
+/// The environment variable with addresses, which overrides the selected context.
+pub(crate) const SERVER_VARIABLE: &str = "QUORATE_SERVER";
 
 /// The default client address of a local node.
 const DEFAULT_SERVER: &str = "127.0.0.1:50051";
@@ -155,6 +159,18 @@ impl Contexts {
         self.contexts.remove(name);
         if self.current.as_deref() == Some(name) {
             self.current = instead.filter(|other| self.contexts.contains_key(*other)).map(str::to_owned);
+        }
+    }
+
+    /// Warns if the environment sends commands to other nodes than those of the selected context.
+    pub(crate) fn warn_if_overridden(&self) {
+        let servers = std::env::var(SERVER_VARIABLE).unwrap_or_default();
+        if let Some(name) = &self.current
+            && let Some(selected) = self.contexts.get(name)
+            && !servers.is_empty()
+            && !servers.split(',').any(|server| selected.servers.iter().any(|known| known == server))
+        {
+            notice!("warning: {SERVER_VARIABLE} overrides the context {name}, so commands go to {servers}");
         }
     }
 

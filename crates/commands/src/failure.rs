@@ -57,6 +57,12 @@ impl Failure {
         Failure { advice: Some(advice.into()), ..self }
     }
 
+    /// Appends a step to the advice.
+    pub(crate) fn advise_also(self, step: &str) -> Failure {
+        let advice = self.advice.as_ref().map_or_else(|| step.to_owned(), |first| format!("{first}; then {step}"));
+        self.advise(advice)
+    }
+
     /// Prefixes the message with the operation that failed.
     pub(crate) fn during(self, doing: impl fmt::Display) -> Failure {
         Failure { what: format!("{doing}: {}", self.what), ..self }

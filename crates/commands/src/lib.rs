@@ -44,7 +44,7 @@ mod values;
 mod waiting;
 
 use arguments::{Arguments, Command};
-use clap::{CommandFactory, Parser};
+use clap::CommandFactory;
 use commands::kv::KvCommand;
 use output::Format;
 use std::process::ExitCode;
@@ -63,7 +63,7 @@ pub use values::{counted, exact_time};
 
 /// Runs the command that the process's arguments name. A build with only the client commands has no `server_side`.
 pub fn main(server_side: Option<&dyn ServerSide>) -> ExitCode {
-    let arguments = match Arguments::try_parse() {
+    let arguments = match Arguments::of_process() {
         Ok(arguments) => arguments,
         // clap returns help and version as errors too, and knows the stream and exit code of each.
         Err(error) => {

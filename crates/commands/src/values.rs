@@ -11,6 +11,11 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+/// Parses the id of a node.
+pub(crate) fn node_id(text: &str) -> Result<u64, &'static str> {
+    text.parse().map_err(|_| "expected a node's id, such as 3; `quorate node ls` lists the ids")
+}
+
 /// An optional limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Limit<T> {

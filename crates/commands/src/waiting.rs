@@ -1,10 +1,11 @@
-//! The option `--wait` of `topic compact` and `cluster erase`, which start work that the nodes do in the background.
+//! Reports of what a long procedure waits for, and the option `--wait` of `topic compact` and `cluster erase`.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
 use quorate_model::period::parse_duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::failure::Failure;
 use crate::terminal::notice;
@@ -16,6 +17,37 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A report of progress names at most this many of the partitions or nodes that aren't done.
 const REPORTED_PARTS: usize = 5;
+
+/// Tells a polling loop when to report its progress.
+pub(crate) struct ReportTimer {
+    last: Instant,
+}
+
+impl ReportTimer {
+    pub(crate) fn start() -> Self {
+        Self { last: Instant::now() }
+    }
+
+    /// Returns true once in each [`REPORT_INTERVAL`].
+    pub(crate) fn is_due(&mut self) -> bool {
+        let is_due = self.last.elapsed() >= REPORT_INTERVAL;
+        if is_due {
+            self.last = Instant::now();
+        }
+        is_due
+    }
+}
+
+/// Awaits `work`, and calls `report` once in each [`REPORT_INTERVAL`], also while a request of the work hangs.
+pub(crate) async fn reporting<T>(work: impl Future<Output = T>, report: impl Fn()) -> T {
+    let mut work = pin!(work);
+    loop {
+        match timeout(REPORT_INTERVAL, &mut work).await {
+            Ok(result) => return result,
+            Err(_) => report(),
+        }
+    }
+}
 
 #[derive(Debug, Args)]
 pub(crate) struct Wait {
@@ -36,14 +68,15 @@ pub(crate) struct Progress<T> {
 
 impl Wait {
     /// Polls until nothing is pending, and returns the last poll's result. Without `--wait`, returns `None` at once.
-    /// `work` names the work in the error after a timeout.
+    /// The error after a timeout names the `work`, and the command that shows its progress.
     pub(crate) async fn until_done<T>(
         &self,
         work: &str,
+        shown_by: &str,
         poll: impl AsyncFn() -> Result<Progress<T>, Failure>,
     ) -> Result<Option<T>, Failure> {
         let began = Instant::now();
-        let mut reported = Instant::now();
+        let mut report = ReportTimer::start();
         if !self.wait {
             return Ok(None);
         }
@@ -56,13 +89,31 @@ impl Wait {
             pending.truncate(REPORTED_PARTS);
             pending.extend((others > 0).then(|| format!("and {others} more")));
             if self.wait_timeout.is_some_and(|timeout| began.elapsed() >= timeout) {
-                return Err(Failure::partial(format!("{work} isn't finished, and goes on: {}", pending.join("; "))));
+                return Err(Failure::partial(format!("{work} isn't finished, and goes on: {}", pending.join("; ")))
+                    .advise(format!("`{shown_by}` shows the progress")));
             }
-            if reported.elapsed() >= REPORT_INTERVAL {
+            if report.is_due() {
                 pending.iter().for_each(|part| notice!("{part}"));
-                reported = Instant::now();
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_wait_is_reported_every_ten_seconds() {
+        let reports = Cell::new(0);
+        reporting(sleep(Duration::from_secs(35)), || reports.set(reports.get() + 1)).await;
+        assert_eq!(reports.get(), 3);
+
+        let mut timer = ReportTimer::start();
+        assert!(!timer.is_due());
+        sleep(Duration::from_secs(10)).await;
+        assert!(timer.is_due() && !timer.is_due());
     }
 }

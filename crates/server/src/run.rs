@@ -60,7 +60,9 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         requests: requests.handle().clone(),
     };
     let ended = requests.handle().block_on(run_until_signal(config, runtimes, files, &telemetry));
-    if let Some(error) = ended.as_ref().err().filter(|_| logs_to_file) {
+    if let Some(error) =
+        ended.as_ref().err().filter(|error| logs_to_file && error.reason() != Some(Reason::NodeRemoved))
+    {
         error!("{error}");
     }
     // Open client connections must not keep the process from exiting.

@@ -1,7 +1,7 @@
 //! Installs missing tools where apt-get can, and otherwise lists them.
 
 use crate::rocksdb;
-use crate::steps::{Done, Failure, Steps, run};
+use crate::steps::{Done, Failure, Steps, run, shown};
 use crate::tools::{self, Source, Tool};
 use crate::workspace::Workspace;
 use std::fs;
@@ -15,6 +15,18 @@ const UNPACK: &str = r#"d=$(mktemp -d) && trap 'rm -rf "$d"' EXIT && cd "$d" && 
 /// Compiles the Go package `$0`, and stores its program in the directory `$1` under the name `$2`.
 const GO_INSTALL: &str = r#"d=$(mktemp -d) && trap 'rm -rf "$d"' EXIT && GOBIN="$d" go install "$0" &&
     mkdir -p "$1" && cp "$d"/* "$1/$2""#;
+
+/// Runs its arguments, and repeats them for up to ten minutes while another process holds one of apt's locks, as the
+/// automatic upgrades of a new machine do. apt's own `DPkg::Lock::Timeout` covers neither `update` nor downloads.
+const WHEN_UNLOCKED: &str = r#"exec 3>&1
+for attempt in $(seq 600); do
+    errors=$(LC_ALL=C "$@" 2>&1 >&3) && exit
+    case $errors in *"Could not get lock"*) ;; *) break ;; esac
+    [ "$attempt" != 1 ] || echo "  waiting for up to ten minutes until another process releases apt's lock"
+    sleep 1
+done
+echo "$errors" >&2
+exit 1"#;
 
 /// Provides the compilers and RocksDB for a development build, in two steps.
 pub(crate) fn prepare_build(workspace: &mut Workspace, steps: &mut Steps) -> Result<(), Failure> {
@@ -77,11 +89,11 @@ fn install(workspace: &Workspace, wanted: &[Tool]) {
     }
     let Some(prefix) = become_root() else { return };
     // A fresh machine has no package lists; a used one may have stale ones.
-    attempt(&mut apt_get(prefix, "update"));
+    run_when_unlocked(&apt_get(prefix, "update"));
     for tool in missing {
         match tool.source {
             Source::Packages(names) => {
-                attempt(&mut apt_get(prefix, &format!("install --yes --no-install-recommends {names}")))
+                run_when_unlocked(&apt_get(prefix, &format!("install --yes --no-install-recommends {names}")));
             }
             Source::Unpacked(name) => {
                 attempt(Command::new("sh").args(["-c", UNPACK, name]).arg(workspace.built("tools", "bin")))
@@ -100,6 +112,14 @@ fn become_root() -> Option<&'static [&'static str]> {
     Command::new("sudo").arg("true").status().is_ok_and(|status| status.success()).then_some(&["sudo"])
 }
 
+/// Runs apt-get, and returns whether it has succeeded.
+fn run_when_unlocked(apt_get: &Command) -> bool {
+    println!("  $ {}", shown(apt_get));
+    let mut shell = Command::new("sh");
+    shell.args(["-c", WHEN_UNLOCKED, "sh"]).arg(apt_get.get_program()).args(apt_get.get_args());
+    shell.status().is_ok_and(|status| status.success())
+}
+
 fn apt_get(prefix: &[&str], arguments: &str) -> Command {
     let mut words = prefix.iter().chain(&["env", "DEBIAN_FRONTEND=noninteractive", "apt-get"]);
     let mut command = Command::new(words.next().expect("the command has at least its own words"));
@@ -114,7 +134,20 @@ mod tests {
     #[test]
     fn apt_get_runs_through_sudo_when_asked() {
         let command = apt_get(&["sudo"], "update");
-        assert_eq!(crate::steps::shown(&command), "sudo env DEBIAN_FRONTEND=noninteractive apt-get update");
+        assert_eq!(shown(&command), "sudo env DEBIAN_FRONTEND=noninteractive apt-get update");
+    }
+
+    #[test]
+    fn apt_get_is_repeated_only_while_its_lock_is_held() {
+        let marker = std::env::temp_dir().join(format!("quorate-apt-lock-{}", std::process::id()));
+        let fails_once = |error: &str| {
+            let script = r#"[ -e "$0" ] || { touch "$0"; echo "$1" >&2; exit 100; }"#;
+            let has_succeeded = run_when_unlocked(Command::new("sh").args(["-c", script]).arg(&marker).arg(error));
+            fs::remove_file(&marker).expect("the script has run");
+            has_succeeded
+        };
+        assert!(fails_once("E: Could not get lock /var/lib/apt/lists/lock. It is held by process 7 (apt-get)"));
+        assert!(!fails_once("E: Unable to locate package absent"));
     }
 
     #[test]

@@ -35,7 +35,7 @@ class Command:
 
 def _read_command(help_text: str) -> Command:
     subcommands: dict[str, str] = {}
-    listing = help_text.partition("\nCommands:\n")[2].partition("\n\n")[0]
+    listing = "".join(re.findall(r"^(?:\w+ c|C)ommands:\n((?: .*\n?)+)", help_text, re.MULTILINE))
     for name, description in re.findall(r"^  (\S+)(.*(?:\n   .*)*)", listing, re.MULTILINE):
         aliases = re.search(r"\[alias(?:es)?:([^]]*)\]", description)
         subcommands |= dict.fromkeys([name, *re.findall(r"[\w-]+", aliases[1] if aliases else "")], name)

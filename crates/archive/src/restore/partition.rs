@@ -203,6 +203,8 @@ impl PartitionRestore<'_> {
             if segment.end <= next && (!rereads || next > resumed_at) {
                 continue;
             }
+            let topic = &self.original.name;
+            self.restorer.options.begin_step(format!("copying {topic}/{} at offset {next}", self.id.index));
             let mut batches = match self.read(segment, next, is_wanted).await {
                 Ok(batches) => batches,
                 Err(error) => {

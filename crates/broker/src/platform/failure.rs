@@ -5,7 +5,7 @@ use std::future::Future;
 use quorate_model::Reason;
 use quorate_storage::StorageError;
 use tokio::sync::watch;
-use tracing::error;
+use tracing::{error, info};
 
 /// Why a node has to stop.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -70,7 +70,11 @@ impl FailureSignal {
     }
 
     pub(crate) fn raise(&self, failure: NodeFailure) {
-        error!(reason = %failure.reason, detail = failure.detail, "the node can't go on");
+        if failure.reason == Reason::NodeRemoved {
+            info!(reason = %failure.reason, detail = failure.detail, "the node stops");
+        } else {
+            error!(reason = %failure.reason, detail = failure.detail, "the node can't go on");
+        }
         self.raised.send_if_modified(|raised| {
             let first = raised.is_none();
             if first {

@@ -136,7 +136,7 @@ impl ClusterCommand {
                 let text = format!("the upgrade is finished: the cluster has feature level {level}");
                 output.lines(&serde_json::json!({ "feature_level": level }), || vec![text])
             }
-            ClusterCommand::Roll(roll) => roll.run(&client, output).await,
+            ClusterCommand::Roll(roll) => roll.run(&client, connect, output).await,
             ClusterCommand::Health(health) if health.watch => watch(&client, output).await,
             ClusterCommand::Health(health) => health.ask(&client, output).await,
         }

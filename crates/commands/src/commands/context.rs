@@ -52,6 +52,7 @@ impl ContextCommand {
 
         match self {
             ContextCommand::Ls => {
+                contexts.warn_if_overridden();
                 let rows: Vec<Row> = contexts.contexts.keys().map(|name| Row::of(&contexts, name)).collect();
                 output.list(&["", "name", "tls", "servers"], &rows, |row| {
                     let star = if row.selected { "*" } else { "" };
@@ -61,6 +62,7 @@ impl ContextCommand {
             }
             ContextCommand::Use { name } => {
                 contexts.select(name)?;
+                contexts.warn_if_overridden();
                 contexts.save()?;
                 report(&contexts, name, output, "selected")
             }

@@ -12,6 +12,7 @@ use crate::dev::secure;
 use crate::directories;
 use crate::failure::Failure;
 use crate::output::{Output, print_line, split_lines};
+use crate::terminal::notice;
 use clap::{Args, Subcommand};
 use nix::sys::signal::Signal;
 use quorate_client::ClusterView;
@@ -269,6 +270,7 @@ async fn serve(cluster: &mut DevCluster, close: bool, resources: Option<&Resourc
     let mut contexts = Contexts::load()?;
     secure::remember(cluster, CONTEXT, &mut contexts);
     contexts.select(CONTEXT)?;
+    contexts.warn_if_overridden();
     contexts.save()
 }
 
@@ -284,6 +286,9 @@ async fn end_keeping_directory(cluster: &DevCluster) -> Result<(), Failure> {
     let mut contexts = Contexts::load()?;
     contexts.remove(CONTEXT, cluster.previous_context.as_deref());
     contexts.save()?;
+    if let Some(name) = &contexts.current {
+        notice!("note: the context {name} is selected now");
+    }
     cluster.forget()
 }
 

@@ -4,12 +4,14 @@ mod diverged;
 mod keys;
 
 use super::cluster::check_bootstrapped;
-use super::partition::{ARRIVAL_TIMEOUT, StallDetector};
+use super::partition::{ARRIVAL_TIMEOUT, StallDetector, awaited_move};
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, print_line, shows_progress};
 use crate::secret_file::SecretFile;
-use crate::values::counted;
+use crate::terminal::notice;
+use crate::values::{counted, node_id};
+use crate::waiting::ReportTimer;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_client::{Client, ClusterStatus, NodeId, NodeStatus};
@@ -44,16 +46,16 @@ pub(crate) enum NodeCommand {
     /// Permanently remove a drained node from the cluster. Its id is never reused
     Remove {
         /// Id of the node
-        #[arg(value_name = "NODE")]
+        #[arg(value_name = "NODE", value_parser = node_id)]
         node: u64,
     },
     /// Replace a node, such as one whose disk failed: move its replicas to the new node, then remove the old one
     Replace {
         /// Id of the node to remove
-        #[arg(value_name = "OLD")]
+        #[arg(value_name = "OLD", value_parser = node_id)]
         old: u64,
         /// Id of the node that takes over its replicas
-        #[arg(value_name = "NEW")]
+        #[arg(value_name = "NEW", value_parser = node_id)]
         new: u64,
     },
 }
@@ -61,10 +63,10 @@ pub(crate) enum NodeCommand {
 #[derive(Debug, Args)]
 pub(crate) struct Drain {
     /// Id of the node
-    #[arg(value_name = "NODE")]
+    #[arg(value_name = "NODE", value_parser = node_id)]
     node: u64,
     /// Node that takes over the replicas, where possible [default: distribute them over all nodes]
-    #[arg(long, value_name = "NODE")]
+    #[arg(long, value_name = "NODE", value_parser = node_id)]
     to: Option<u64>,
     /// Cancel the drain: the node may hold replicas again
     #[arg(long, conflicts_with_all = ["to", "no_wait"])]
@@ -185,6 +187,7 @@ async fn wait_until_empty(client: &Client, node: NodeId, time_limit: Duration) -
     let bar = bar.with_style(style).with_message(format!("draining node {node}"));
 
     let all = left;
+    let mut report = ReportTimer::start();
     while left > 0 {
         sleep(POLL_INTERVAL).await;
         let status = client.cluster().status().await?;
@@ -194,11 +197,17 @@ async fn wait_until_empty(client: &Client, node: NodeId, time_limit: Duration) -
         if left > 0 && drain.has_stalled(draining) && !draining {
             return Err(Failure::new(format!("the drain of node {node} was cancelled, and it holds {replicas}")));
         }
+        let awaited = awaited_move(&status);
         if left > 0 && stall.has_stalled(status.conditions) {
             return Err(Failure::new(format!(
-                "node {node} still holds {replicas}, and none has moved for {time_limit:?}"
+                "node {node} still holds {replicas}, and none has moved for {time_limit:?}; {awaited}"
             ))
-            .advise("see `quorate cluster status`; the drain goes on, and `quorate node drain --cancel` ends it"));
+            .advise(format!(
+                "the drain goes on: repeat this command to wait for it, or run `quorate node drain --cancel {node}`"
+            )));
+        }
+        if left > 0 && report.is_due() {
+            bar.suspend(|| notice!("waiting: node {node} holds {replicas}; {awaited}"));
         }
         bar.set_position(all.saturating_sub(left).into());
     }

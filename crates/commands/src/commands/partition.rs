@@ -4,7 +4,9 @@ use super::cluster::check_bootstrapped;
 use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::{Output, shows_progress};
-use crate::values::counted_as;
+use crate::terminal::notice;
+use crate::values::{counted_as, node_id};
+use crate::waiting::ReportTimer;
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use quorate_client::{
@@ -39,7 +41,7 @@ pub(crate) enum PartitionCommand {
         partition: u32,
         /// Node that becomes the preferred leader [default: the most up-to-date replica leads, until the preferred one
         /// takes over again]
-        #[arg(long, value_name = "NODE")]
+        #[arg(long, value_name = "NODE", value_parser = node_id)]
         to: Option<u64>,
     },
 }
@@ -51,10 +53,10 @@ pub(crate) struct Move {
     /// Number of the partition, from 0
     partition: u32,
     /// Node to move the replica from. With the same node in --to, a damaged replica is rebuilt from the others
-    #[arg(long, value_name = "NODE", required_unless_present = "cancel")]
+    #[arg(long, value_name = "NODE", value_parser = node_id, required_unless_present = "cancel")]
     from: Option<u64>,
     /// Node to move the replica to
-    #[arg(long, value_name = "NODE", required_unless_present = "cancel")]
+    #[arg(long, value_name = "NODE", value_parser = node_id, required_unless_present = "cancel")]
     to: Option<u64>,
     /// Cancel the move that is in progress, and undo it
     #[arg(long, conflicts_with_all = ["from", "to"])]
@@ -142,6 +144,18 @@ fn conditions(condition: &PartitionCondition, status: &ClusterStatus) -> Vec<Str
     words.extend(status.percent_copied.get(&key).map(|percent| format!("{percent} % copied")));
     words.extend(status.differing.get(&key).map(|nodes| format!("differs on node {}", listed(nodes))));
     words
+}
+
+/// Describes a move that is under way, or else a partition whose problem may keep moves from starting.
+pub(super) fn awaited_move(status: &ClusterStatus) -> String {
+    let moving = status.conditions.iter().find(|condition| condition.moving.is_some());
+    match moving.or(status.conditions.first()) {
+        Some(condition) => {
+            let name = label(condition.topic.as_deref(), condition.partition);
+            format!("{name}: {}", conditions(condition, status).join("; "))
+        }
+        None => "no move has started".to_owned(),
+    }
 }
 
 impl PartitionRow {
@@ -255,6 +269,7 @@ pub(super) async fn wait(
 ) -> Result<bool, Failure> {
     let mut stall = StallDetector::new(time_limit);
     let mut has_moved = false;
+    let mut report = ReportTimer::start();
     let bar = if shows_progress() { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
     loop {
         let status = client.cluster().status().await?;
@@ -264,6 +279,9 @@ pub(super) async fn wait(
         has_moved = true;
         let words = conditions(&condition, &status).join("; ");
         bar.set_message(format!("{}: {words}", label(topic, partition)));
+        if bar.is_hidden() && report.is_due() {
+            notice!("waiting: {}", bar.message());
+        }
         if stall.has_stalled(condition) {
             let name = topic.unwrap_or("the metadata group");
             return Err(Failure::new(format!("{name}/{partition}: {words}, without progress for {time_limit:?}"))

@@ -1,9 +1,11 @@
 //! `quorate cluster rebalance`: prints a plan, then executes its steps one by one.
 
 use super::node::print_progress;
-use super::partition::{StallDetector, is_blocked_by_moves, wait_for_arrival};
+use super::partition::{StallDetector, awaited_move, is_blocked_by_moves, wait_for_arrival};
 use crate::failure::Failure;
 use crate::output::{Output, shows_progress};
+use crate::terminal::notice;
+use crate::waiting::ReportTimer;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_client::{Client, ClientError, NodeId, PartitionCondition, PlannedMove, Reason};
@@ -20,7 +22,7 @@ const ATTEMPTS_MAX: u32 = 20;
 /// Distribute replicas and leaderships evenly over the nodes
 ///
 /// The cluster balances itself, but tolerates small differences; this command removes them. It can be stopped at any
-/// time.
+/// time, and continues when you run it again.
 #[derive(Debug, Args)]
 pub(crate) struct Rebalance {
     /// Print the planned moves without carrying them out
@@ -55,7 +57,8 @@ impl Rebalance {
             .unwrap_or_else(|_| ProgressStyle::default_bar());
         let bar = if shows_progress() { ProgressBar::new(plan.len() as u64) } else { ProgressBar::hidden() };
         let bar = bar.with_style(style);
-        execute_plan(client, plan, time_limit, &bar).await?;
+        let executed = execute_plan(client, plan, time_limit, &bar).await;
+        executed.map_err(|failure| failure.advise_also("run this command again to continue"))?;
         bar.finish_and_clear();
         print_progress("the cluster is balanced", output)
     }
@@ -70,6 +73,7 @@ async fn execute_plan(
     bar: &ProgressBar,
 ) -> Result<(), Failure> {
     let mut attempts = 0;
+    let mut report = ReportTimer::start();
     loop {
         let mut refused = None;
         for step in &plan {
@@ -85,6 +89,9 @@ async fn execute_plan(
                 }
             }
             bar.inc(1);
+            if bar.is_hidden() && report.is_due() {
+                notice!("{} of {} steps are done", bar.position(), bar.length().unwrap_or_default());
+            }
         }
         let Some(error) = refused else { return Ok(()) };
         let next = client.cluster().plan().await?;
@@ -132,6 +139,7 @@ async fn request_step(client: &Client, step: &PlannedMove, time_limit: Duration)
         return transferred.map_or_else(StepState::refused, |_| Ok(StepState::Done));
     }
     let mut stall = StallDetector::new(time_limit);
+    let mut report = ReportTimer::start();
     loop {
         let asked = client.cluster().move_replica(step.topic.as_deref(), step.partition, step.from, step.to).await;
         let error = match asked {
@@ -143,7 +151,11 @@ async fn request_step(client: &Client, step: &PlannedMove, time_limit: Duration)
             let is_of_step = it.topic == step.topic && it.partition == step.partition;
             it.moving.is_some() && (is_of_step || error.is(Reason::TooManyMoves))
         };
-        let mut others = client.cluster().status().await?.conditions;
+        let status = client.cluster().status().await?;
+        if report.is_due() {
+            notice!("waiting for another move: {}", awaited_move(&status));
+        }
+        let mut others = status.conditions;
         others.retain(is_blocking);
         if stall.has_stalled(others) {
             let name = step.topic.as_deref().unwrap_or("the metadata group");

@@ -6,6 +6,7 @@ use crate::failure::Failure;
 use crate::output::Output;
 use crate::terminal::notice;
 use crate::values::{self, counted, exact_time};
+use crate::waiting::reporting;
 use clap::{Args, value_parser};
 use quorate_archive::restore::{self, Damage, Restored};
 use quorate_archive::{SKIP_OFFSETS_MAX, Selection, Sender, SenderState, Store};
@@ -56,14 +57,8 @@ pub(crate) struct Restore {
 }
 
 impl Restore {
-    pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
-        // A node refuses such a caller too, but only once the request has carried the CA's private key to it.
-        if self.with_ca && !connect.is_private()? {
-            return Err(Failure::usage("--with-ca needs an administrator's key")
-                .advise("add --key-file, and run the command on a node unless you also pass --ca-file"));
-        }
-
-        let options = restore::Options {
+    fn options(&self) -> restore::Options {
+        restore::Options {
             topics: Selection(self.topic.clone()),
             rename: self.rename.clone(),
             until_ms: self.until,
@@ -73,12 +68,29 @@ impl Restore {
             with_ca: self.with_ca,
             strict: self.strict,
             accept_exposure: self.accept_exposure,
-        };
+            ..restore::Options::default()
+        }
+    }
 
+    pub(crate) async fn run(&self, connect: &Connect, output: Output) -> Result<(), Failure> {
+        // A node refuses such a caller too, but only once the request has carried the CA's private key to it.
+        if self.with_ca && !connect.is_private()? {
+            return Err(Failure::usage("--with-ca needs an administrator's key")
+                .advise("add --key-file, and run the command on a node unless you also pass --ca-file"));
+        }
+
+        let options = self.options();
         let began = Instant::now();
         let store = self.from.open(Store::open).await?;
         let warn = |warning: &str| notice!("warning: {warning}");
-        let done = restore::restore(&store, &connect.client_for_copies()?, &options, warn).await?;
+        let client = connect.client_for_copies()?;
+        let report = || notice!("restoring: {}", *options.step.borrow());
+        let done = match reporting(restore::restore(&store, &client, &options, warn), report).await {
+            Err(error @ quorate_archive::Error::Cluster(_)) => {
+                return Err(Failure::from(error).advise_also("run this command again to continue"));
+            }
+            done => done?,
+        };
         done.skipped
             .iter()
             .for_each(|topic| notice!("warning: topic {topic} was restored or promoted before, and is left as it is"));
@@ -91,12 +103,13 @@ impl Restore {
             });
         }
 
+        let cluster = connect.target()?.servers.join(",");
         output.result(&done, || {
             let [topics, subscriptions, messages] =
                 [(done.topics.len() as u64, "topic"), (done.subscriptions, "subscription"), (done.messages, "message")]
                     .map(|(count, noun)| counted(count, noun));
             format!(
-                "restored {topics}, {subscriptions} and {messages} as of {} in {:.1?}",
+                "restored {topics}, {subscriptions} and {messages} as of {} into {cluster} in {:.1?}",
                 exact_time(done.time_ms),
                 began.elapsed()
             )

@@ -2,12 +2,18 @@
 
 use super::cluster::versions::require_supported;
 use super::node::print_progress;
+use crate::connect::Connect;
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::stop;
 use crate::terminal::notice;
+use crate::values::node_id;
+use crate::waiting::reporting;
 use clap::Args;
 use quorate_client::{Client, ClientError, HealthStatus, NodeId, NodeStatus};
-use quorate_model::period::parse_duration;
+use quorate_model::period::{duration_text, parse_duration};
+use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::time::{Duration, SystemTime};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
@@ -15,8 +21,8 @@ use tokio::time::{Instant, sleep, timeout};
 /// Poll interval while waiting for a node or for replicas.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often a long wait prints its reason.
-const REPORT_EVERY: Duration = Duration::from_secs(15);
+/// The reason for a wait until the cluster has told a better one.
+const NO_ANSWER: &str = "the cluster doesn't answer";
 
 /// Timeout of one node's health check.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,7 +31,7 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// Before a node is restarted, other nodes take over the leadership of its partitions. The next one follows when the
 /// node runs in a new process and all replicas are up to date again. The command stops at the first node that wasn't
-/// restarted in time.
+/// restarted in time, and prints the command that continues from there.
 #[derive(Debug, Args)]
 pub(crate) struct Roll {
     /// Shell command that restarts a node, such as 'ssh {host} systemctl restart quorate'. `{host}` stands for the host
@@ -33,66 +39,114 @@ pub(crate) struct Roll {
     /// before the restart
     #[arg(long, value_name = "COMMAND")]
     run: String,
+    /// Ids of the nodes to restart, separated by commas [default: all]
+    #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = node_id)]
+    nodes: Vec<u64>,
     /// Maximum time for each wait: for the command to end, the node to come back, and its replicas to catch up
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
     patience: Duration,
 }
 
 impl Roll {
-    pub(crate) async fn run(&self, client: &Client, output: Output) -> Result<(), Failure> {
-        require_supported(&client.cluster().status().await?)?;
-        self.wait_until_complete(client).await?;
+    pub(crate) async fn run(&self, client: &Client, connect: &Connect, output: Output) -> Result<(), Failure> {
         let status = client.cluster().status().await?;
-        for listed in &status.nodes {
+        require_supported(&status)?;
+        let mut remaining = self.chosen(status.nodes)?;
+
+        let stopped = stop::requested()?;
+        let restart = RollingRestart { options: self, client, awaited: RefCell::new(NO_ANSWER.to_owned()) };
+        let report = || notice!("waiting: {}", restart.awaited.borrow());
+        let ended = tokio::select! {
+            ended = reporting(restart.run(&mut remaining, output), report) => ended,
+            () = stopped => Err(Failure::new("the rolling restart was interrupted")),
+        };
+        ended.map_err(|failure| failure.advise_also(&format!("continue with: {}", self.resuming(&remaining, connect))))
+    }
+
+    /// The nodes that `--nodes` selects.
+    fn chosen(&self, all: Vec<NodeStatus>) -> Result<VecDeque<NodeStatus>, Failure> {
+        if let Some(unknown) = self.nodes.iter().find(|id| all.iter().all(|node| node.node_id.get() != **id)) {
+            return Err(Failure::usage(format!("--nodes: the cluster has no node {unknown}"))
+                .advise("`quorate node ls` lists the ids"));
+        }
+        Ok(all.into_iter().filter(|node| self.nodes.is_empty() || self.nodes.contains(&node.node_id.get())).collect())
+    }
+
+    /// The command that finishes an interrupted roll.
+    fn resuming(&self, remaining: &VecDeque<NodeStatus>, connect: &Connect) -> String {
+        if remaining.is_empty() {
+            return connect.command_line(&["cluster", "health", "--wait"]);
+        }
+        let nodes = Vec::from_iter(remaining.iter().map(|node| node.node_id.to_string())).join(",");
+        let patience = duration_text(self.patience);
+        connect.command_line(&["cluster", "roll", "--nodes", &nodes, "--patience", &patience, "--run", &self.run])
+    }
+}
+
+/// A roll that is under way.
+struct RollingRestart<'a> {
+    options: &'a Roll,
+    client: &'a Client,
+    /// The reason for the present wait, which is printed at intervals.
+    awaited: RefCell<String>,
+}
+
+impl RollingRestart<'_> {
+    /// Restarts the nodes, and removes each from `remaining` once it runs in a new process.
+    async fn run(&self, remaining: &mut VecDeque<NodeStatus>, output: Output) -> Result<(), Failure> {
+        self.wait_until_complete().await?;
+        while let Some(listed) = remaining.front().cloned() {
             // A node that was replaced since the roll began has a new id at the same address.
-            let nodes = client.cluster().status().await?.nodes;
+            let nodes = self.client.cluster().status().await?.nodes;
             let same_id = nodes.iter().find(|it| it.node_id == listed.node_id);
             let Some(current) = same_id.or_else(|| nodes.iter().find(|it| it.address == listed.address)) else {
+                remaining.pop_front();
                 print_progress(&format!("node {} was removed, and is skipped", listed.node_id), output)?;
                 continue;
             };
             let node = current.node_id;
-            let command = substitute(&self.run, current.node_id, &current.address)?;
-            transfer_leaderships(client, node).await?;
-            // The process's start time is read just before the command runs, because a node may have restarted by
-            // itself since the roll began.
-            let started = self.process_start(client, node).await?;
+            remaining[0] = current.clone();
+            self.restart(current).await?;
+            remaining.pop_front();
 
-            let running =
-                timeout(self.patience, Command::new("sh").arg("-c").arg(&command).kill_on_drop(true).status());
-            let ended = running.await.map_err(|_| {
-                Failure::new(format!("`{command}` didn't end within {:?}", self.patience))
-                    .advise("the remaining nodes weren't restarted; check this one, or raise --patience")
-            })??;
-            if !ended.success() {
-                return Err(Failure::new(format!("`{command}` ended with {ended}"))
-                    .advise("the remaining nodes weren't restarted; run the command again when this works"));
-            }
-            let restarted = self.wait_for_new_process(client, current, started).await;
-            let complete = match restarted {
-                Ok(()) => self.wait_until_complete(client).await,
-                Err(failure) => Err(failure),
-            };
-            complete.map_err(|failure| failure.during(format!("after node {node}")))?;
+            self.wait_until_complete().await.map_err(|failure| failure.during(format!("after node {node}")))?;
             print_progress(&format!("node {node} restarted"), output)?;
         }
         Ok(())
     }
 
+    async fn restart(&self, node: &NodeStatus) -> Result<(), Failure> {
+        let patience = self.options.patience;
+        let command = substitute(&self.options.run, node.node_id, &node.address)?;
+        self.awaited.replace(format!("node {} hands over its leaderships", node.node_id));
+        transfer_leaderships(self.client, node.node_id).await?;
+        // The process's start time is read just before the command runs, because a node may have restarted by itself
+        // since the roll began.
+        let started = self.process_start(node.node_id).await?;
+
+        self.awaited.replace(format!("`{command}` is still running"));
+        let running = timeout(patience, Command::new("sh").arg("-c").arg(&command).kill_on_drop(true).status());
+        let ended = running.await.map_err(|_| {
+            Failure::new(format!("`{command}` didn't end within {patience:?}"))
+                .advise("check that node, or raise --patience")
+        })??;
+        if !ended.success() {
+            return Err(Failure::new(format!("`{command}` ended with {ended}")).advise("fix its cause"));
+        }
+        self.wait_for_new_process(node, started).await
+    }
+
     /// Waits until the node runs in a process other than the one that started at `before`.
-    async fn wait_for_new_process(
-        &self,
-        client: &Client,
-        restarted: &NodeStatus,
-        before: SystemTime,
-    ) -> Result<(), Failure> {
+    async fn wait_for_new_process(&self, restarted: &NodeStatus, before: SystemTime) -> Result<(), Failure> {
         let node = restarted.node_id;
-        let deadline = Instant::now() + self.patience;
+        let began = Instant::now();
+        self.awaited.replace(NO_ANSWER.to_owned());
 
         loop {
             // The request fails if it goes to the node that is restarting.
-            let nodes = client.cluster().status().await.map(|status| status.nodes).unwrap_or_default();
-            if start_time(&nodes, node).is_some_and(|started| started != before) {
+            let nodes = self.client.cluster().status().await.map(|status| status.nodes).unwrap_or_default();
+            let started = start_time(&nodes, node);
+            if started.is_some_and(|started| started != before) {
                 return Ok(());
             }
 
@@ -101,31 +155,30 @@ impl Roll {
                 return Ok(());
             }
 
-            if Instant::now() >= deadline {
-                let why = format!(
-                    "node {node} wasn't restarted: after {:?} it still runs in the same process",
-                    self.patience
-                );
-                return Err(Failure::unhealthy(why)
-                    .advise("check that the command restarts the node; the remaining nodes weren't restarted"));
+            let seconds = began.elapsed().as_secs();
+            let why = match started {
+                Some(_) => format!("node {node} wasn't restarted: after {seconds}s it still runs in the same process"),
+                None => format!("node {node} is down {seconds}s after its restart; see its log"),
+            };
+            if began.elapsed() >= self.options.patience {
+                let advice = if started.is_some() { "check that the command restarts the node" } else { "start it" };
+                return Err(Failure::unhealthy(why).advise(advice));
             }
+            self.awaited.replace(why);
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Waits until every node is ready, and every partition has a leader and no lagging or moving replica.
-    async fn wait_until_complete(&self, client: &Client) -> Result<(), Failure> {
-        let deadline = Instant::now() + self.patience;
-        let mut next_report = Instant::now() + REPORT_EVERY;
-        while let Some(why) = why_no_node_may_stop(client).await? {
+    async fn wait_until_complete(&self) -> Result<(), Failure> {
+        let patience = self.options.patience;
+        let deadline = Instant::now() + patience;
+        while let Some(why) = why_no_node_may_stop(self.client).await? {
             if Instant::now() >= deadline {
-                return Err(Failure::unhealthy(format!("{why} after {:?}", self.patience))
-                    .advise("see `quorate cluster status`"));
+                let failure = Failure::unhealthy(format!("{why} after {patience:?}"));
+                return Err(failure.advise("see `quorate cluster status`"));
             }
-            if Instant::now() >= next_report {
-                notice!("waiting: {why}");
-                next_report += REPORT_EVERY;
-            }
+            self.awaited.replace(why);
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -133,14 +186,14 @@ impl Roll {
 
     /// Returns the start time of a node's process. Waits for a node that is down, because its return must not count as
     /// the restart.
-    async fn process_start(&self, client: &Client, node: NodeId) -> Result<SystemTime, Failure> {
-        if let Some(started) = start_time(&client.cluster().status().await?.nodes, node) {
+    async fn process_start(&self, node: NodeId) -> Result<SystemTime, Failure> {
+        if let Some(started) = start_time(&self.client.cluster().status().await?.nodes, node) {
             return Ok(started);
         }
-        self.wait_until_complete(client).await?;
-        start_time(&client.cluster().status().await?.nodes, node).ok_or_else(|| {
+        self.wait_until_complete().await?;
+        start_time(&self.client.cluster().status().await?.nodes, node).ok_or_else(|| {
             Failure::unhealthy(format!("node {node} doesn't respond, or was replaced"))
-                .advise("the remaining nodes weren't restarted; see `quorate cluster status`")
+                .advise("see `quorate cluster status`")
         })
     }
 }

@@ -5,11 +5,14 @@ pub(crate) mod limits;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
+use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::{Exempt, RaftGroup};
+use quorate_model::limits::DEDUPLICATION_MS;
 use quorate_model::partition::rewrite::FAILURES_MAX;
-use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionMachine};
+use quorate_model::period::rfc3339_seconds;
+use quorate_model::{ClusterMap, GroupId, NodeId, Offset, PartitionMachine, TopicId};
 use quorate_proto::time::timestamp;
 use quorate_proto::v1;
 use tokio::time::Instant;
@@ -101,6 +104,16 @@ pub(crate) struct CleanupStatus {
 }
 
 impl Blocker {
+    /// The latest time at which this stops holding up a rewrite that began at `began_ms`, if only time has to pass.
+    fn ends_ms(&self, began_ms: u64, map: &ClusterMap, topic: TopicId) -> Option<u64> {
+        let wait_ms = match self {
+            Self::Deduplication => map.deduplication_window_ms(topic).max(DEDUPLICATION_MS),
+            Self::Lag => map.kafka_settings(topic).compaction_rules().min_lag_ms,
+            _ => return None,
+        };
+        began_ms.checked_add(wait_ms)
+    }
+
     /// The fields `blocked_by`, `blocker` and `why` of the status.
     fn described(&self) -> (&'static str, String, String) {
         let (kind, why) = match self {
@@ -196,14 +209,18 @@ impl CleanupStatus {
 
         let Work { step, blocked, failure, settled, oldest, held_bytes, unhandled, .. } = work;
         let unhandled = unhandled.filter(|_| cleanup.is_queue);
-        let is_rewriting = group.look(|machine| machine.rewrites().running.is_some())?;
+        let began_ms = group.look(|machine| machine.rewrites().running.as_ref().map(|it| it.purpose.time_ms))?;
 
         // A failure of the running rewrite is shown instead of any other blocker.
-        let failure = failure.filter(|_| is_rewriting).map(|(error, since)| (Blocker::Failure(error), since));
+        let failure = failure.filter(|_| began_ms.is_some()).map(|(error, since)| (Blocker::Failure(error), since));
         let blocked = failure.or(blocked);
         let (blocked_by, blocker, mut why) = blocked.as_ref().map(|(it, _)| it.described()).unwrap_or_default();
         if matches!(blocked, Some((Blocker::Subscription(_), _))) && (1..=now_ms).contains(&oldest.expires_ms) {
             why += " that has expired: if retention.expire_without_subscriber is false, only a consumer skips it";
+        }
+        let ends_ms = blocked.as_ref().and_then(|(blocker, _)| blocker.ends_ms(began_ms?, map, topic.id));
+        if let Some(ends_ms) = ends_ms.filter(|ends_ms| *ends_ms > now_ms) {
+            why = format!("{why}, until {}", rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ends_ms)));
         }
 
         let tier = self.tiers.of(group, map.local_retention(topic.id).is_some());

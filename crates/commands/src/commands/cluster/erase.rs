@@ -44,7 +44,7 @@ impl Erase {
                 erasure.nodes.iter().filter(|node| !node.answers || node.erased < number || node.searches_blobs);
             Ok(Progress { pending: unfinished.map(|node| node_text(node, number)).collect(), result: erasure })
         };
-        let done = self.wait.until_done(&format!("erasure {number}"), progress).await?;
+        let done = self.wait.until_done(&format!("erasure {number}"), "quorate cluster erasure", progress).await?;
 
         let left = done.as_ref().map(left_by).unwrap_or_default();
         let object = json!({

@@ -3,6 +3,7 @@
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::values::counted;
+use crate::values::node_id;
 use clap::Args;
 use quorate_client::{Client, DivergedCopy, NodeId};
 use quorate_model::period::rfc3339_seconds;
@@ -14,7 +15,7 @@ use serde::Serialize;
 #[derive(Debug, Args)]
 pub(crate) struct Diverged {
     /// Id of the node [default: all]
-    #[arg(value_name = "NODE")]
+    #[arg(value_name = "NODE", value_parser = node_id)]
     node: Option<u64>,
     /// Permanently delete all diverged copies of the node
     #[arg(long, requires = "node")]

@@ -40,10 +40,11 @@ impl Compact {
             }
             Ok(Progress { pending, result: topic })
         };
-        let done = self.wait.until_done(&format!("the compaction of topic {name}"), progress).await?;
+        let shown_by = format!("quorate topic get {name}");
+        let done = self.wait.until_done(&format!("the compaction of topic {name}"), &shown_by, progress).await?;
         output.lines(&serde_json::json!({ "name": name, "done": done.is_some() }), || match &done {
             Some(topic) => [vec![format!("topic {name} compacted")], status_lines(topic)].concat(),
-            None => vec![format!("topic {name} is being compacted; `quorate topic get {name}` shows the progress")],
+            None => vec![format!("topic {name} is being compacted; `{shown_by}` shows the progress")],
         })
     }
 }

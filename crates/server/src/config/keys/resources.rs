@@ -183,9 +183,10 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         name: "log.level",
         kind: Kind::Text,
-        default: Some("info,openraft=error"),
+        // openraft logs errors whenever a group stops on purpose. The groups' supervisors log the real failures.
+        default: Some("info,openraft=off"),
         about: "Log level: error, warn, info, debug or trace. Levels of single modules are separated by commas, such \
-                as `info,openraft=error`.",
+                as `info,openraft=off`.",
     },
     Key {
         name: "log.format",
