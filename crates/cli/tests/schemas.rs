@@ -41,6 +41,18 @@ fn stored(cluster: &Cluster, topic: &str) -> String {
 }
 
 #[test]
+fn a_definition_with_a_comment_and_an_inner_id_checks_its_idn_formats() {
+    let cluster = Cluster::start(1);
+    let definition = r#"/* The shop's customers. */ {"$schema": "http://json-schema.org/draft-07/schema#",
+        "properties": {"email": {"$ref": "urn:shop:email"}},
+        "definitions": {"email": {"$id": "urn:shop:email", "format": "idn-email"}}}"#;
+    cluster.line(&format!("schema put customer {}", save(&cluster, "customer.json", definition))).ok();
+    run(&cluster, "quorate topic create customers --partitions 1; quorate schema attach customer customers").ok();
+    cluster.run(&["pub", "customers", r#"{"email":"jörg@bücher.example"}"#]).ok();
+    cluster.run(&["pub", "customers", r#"{"email":"jörg"}"#]).fails(1, &["SCHEMA_VIOLATION", "/email"]);
+}
+
+#[test]
 fn a_schema_violation_is_refused_with_its_field_in_every_protocol_even_after_a_failover() {
     let cluster = with_orders(3);
     cluster.line("topic create other").ok();

@@ -62,7 +62,7 @@ struct Input<'a> {
 impl Types {
     pub(super) fn compile(definition: &str) -> Result<Self, String> {
         let mut types = Self::default();
-        let schema = serde_json::from_str(definition).map_err(|error| error.to_string())?;
+        let schema = super::parse_definition(definition)?;
         types.add(&schema, "")?;
         types.violation = rules::check(&types, &schema).err();
         Ok(types)

@@ -60,7 +60,10 @@ fn descriptor_set(files: &[(&str, &str)]) -> Vec<u8> {
 }
 
 fn protobuf(definition: &str, descriptor_set: &[u8], message_name: &str) -> Result<Validator, String> {
-    Validator::compile_source(SchemaType::ProtocolBuffer, Source { definition, descriptor_set, message_name })
+    Validator::compile_source(
+        SchemaType::ProtocolBuffer,
+        Source { definition, descriptor_set, message_name, ..Source::default() },
+    )
 }
 
 #[test]

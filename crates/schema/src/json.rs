@@ -78,8 +78,8 @@ fn subschemas(value: &Value, by_name: bool) -> impl Iterator<Item = &Value> {
 }
 
 impl Schema {
-    pub(super) fn compile(definition: &str) -> Result<Self, String> {
-        let mut root: Value = serde_json::from_str(definition).map_err(|error| error.to_string())?;
+    pub(super) fn compile(definition: &str, ignores_idn_formats: bool) -> Result<Self, String> {
+        let mut root = crate::parse_definition(definition)?;
         dialects::replace_extension(&mut root);
         let document = Document::new(root)?;
 
@@ -93,11 +93,14 @@ impl Schema {
         } else {
             jsonschema::options().with_pattern_options(PatternOptions::regex().size_limit(bytes).dfa_size_limit(bytes))
         };
-        let options = options
+        let mut options = options
             .offline()
             // The checks of `regex` and of embedded JSON are off: they would compile or parse a string of each message.
             .with_format("regex", |_| true)
             .without_content_media_type_support("application/json");
+        if ignores_idn_formats {
+            options = options.with_format("idn-email", |_| true).with_format("idn-hostname", |_| true);
+        }
 
         let validator = options.build(&document.root).map_err(|error| {
             if let ErrorKind::Referencing(ReferencingError::UnknownSpecification { specification }) = error.kind() {
@@ -233,7 +236,8 @@ impl Document {
             && let Some(id) = inner_id
         {
             return Err(format!(
-                "an inner schema has the id {id:?}; together with $ref, only the top one may have one"
+                "an inner schema has the id {id:?}; together with $ref, only the top one may have one. `quorate \
+                 schema put` resolves inner ids, unless their schemas have another $schema"
             ));
         }
 

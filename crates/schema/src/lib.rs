@@ -68,6 +68,8 @@ pub struct Source<'a> {
     pub descriptor_set: &'a [u8],
     /// Only for Protocol Buffers: the name of the message type that is checked. If it is empty, that is the first type.
     pub message_name: &'a str,
+    /// Only for JSON Schema: any text passes as `idn-email` and `idn-hostname`, as it did up to 0.5.0.
+    pub ignores_idn_formats: bool,
 }
 
 impl Source<'_> {
@@ -93,7 +95,7 @@ impl Validator {
 
     /// Like [`Validator::compile`], for a definition with imports.
     pub fn compile_source(kind: SchemaType, source: Source<'_>) -> Result<Self, String> {
-        let Source { definition, descriptor_set, message_name } = source;
+        let Source { definition, descriptor_set, message_name, ignores_idn_formats } = source;
         if source.bytes() > DEFINITION_BYTES_MAX {
             let advice = if definition.is_empty() {
                 PRUNING_ADVICE
@@ -117,7 +119,9 @@ impl Validator {
             SchemaType::ProtocolBuffer => {
                 protobuf::Types::compile(Source { definition, ..source }).map(Compiled::Protobuf)
             }
-            SchemaType::JsonSchema => json::Schema::compile(definition).map(Box::new).map(Compiled::Json),
+            SchemaType::JsonSchema => {
+                json::Schema::compile(definition, ignores_idn_formats).map(Box::new).map(Compiled::Json)
+            }
             SchemaType::Unspecified => Err("its type must be AVRO or PROTOCOL_BUFFER".to_owned()),
         };
         std::thread::scope(|scope| {
@@ -191,6 +195,17 @@ impl Validator {
             _ => JsonSize::of(data).decoded_bytes().min(JSON_DECODED_BYTES_MAX),
         }
     }
+}
+
+/// Parses an Avro or JSON Schema definition.
+fn parse_definition(definition: &str) -> Result<serde_json::Value, String> {
+    serde_json::from_str(definition).map_err(|error| {
+        let line = definition.lines().nth(error.line().saturating_sub(1)).unwrap_or_default();
+        match line.get(error.column().saturating_sub(1)..).and_then(|rest| rest.get(..2)) {
+            Some("//" | "/*") => format!("{error}; JSON has no comments, but `quorate schema put` removes them"),
+            _ => error.to_string(),
+        }
+    })
 }
 
 /// Counts of a JSON message, taken in one pass without parsing it.

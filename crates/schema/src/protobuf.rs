@@ -48,7 +48,7 @@ pub(super) struct Types {
 impl Types {
     pub(super) fn compile(source: Source<'_>) -> Result<Self, String> {
         let basic = match source {
-            Source { descriptor_set: [], message_name: "", definition } => files::link_basic(definition),
+            Source { descriptor_set: [], message_name: "", definition, .. } => files::link_basic(definition),
             _ => Err("it has a descriptor set or names its message".to_owned()),
         };
         let beyond_basic_rules = basic.as_ref().err().cloned();

@@ -52,6 +52,16 @@ fn a_definition_that_would_fetch_or_run_for_ever_is_refused() {
 }
 
 #[test]
+fn a_comment_in_a_definition_is_named_as_the_cause() {
+    for kind in [SchemaType::JsonSchema, SchemaType::Avro] {
+        for definition in ["/* Shop */ {}", "{\n\"type\": \"string\" // the id\n}"] {
+            let error = Validator::compile(kind, definition).err().unwrap();
+            assert!(error.contains("no comments"), "{error}");
+        }
+    }
+}
+
+#[test]
 fn the_work_and_depth_of_a_message_are_limited() {
     let nested = |depth| format!("{}1{}", "[".repeat(depth), "]".repeat(depth)).into_bytes();
     let list = json!({"type": "array", "items": {"$ref": "#"}});

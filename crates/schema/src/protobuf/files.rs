@@ -53,7 +53,7 @@ pub(super) struct Linked {
 }
 
 /// Compiles a definition with any messages, options and imports.
-pub(super) fn link(Source { definition, descriptor_set, message_name }: Source<'_>) -> Result<Linked, String> {
+pub(super) fn link(Source { definition, descriptor_set, message_name, .. }: Source<'_>) -> Result<Linked, String> {
     if message_name.len() > NAME_BYTES_MAX {
         return Err(format!("its message's name has {} bytes, the limit is {NAME_BYTES_MAX}", message_name.len()));
     }

@@ -104,7 +104,7 @@ impl Session {
         let stored = schema.revisions.iter().rposition(|it| is_same(it, &new) && !is_pinned(map, schema, it));
         let (id, verb) = match stored {
             Some(position) => (make_newest(schema, position, self.now_ms()), "returns to"),
-            None => (add_revision(schema, new, self.now_ms())?, "adds"),
+            None => (add_revision(schema, Revision { level: map.writable_level(), ..new }, self.now_ms())?, "adds"),
         };
         let change = format!("{verb} revision {id}{}", if force { "; forced" } else { "" });
         Ok((id, change))

@@ -25,6 +25,10 @@ pub use self::documents::{Stored, not_found};
 pub use self::revisions::{REVISIONS_MAX, add_revision};
 pub(crate) use self::revisions::{is_same, make_newest};
 
+/// Revisions that are stored from this feature level on check the formats `idn-email` and `idn-hostname`. Earlier ones
+/// must go on accepting what their publishers send.
+const IDN_FORMATS_LEVEL: u32 = 7;
+
 /// The memory that all concurrent checks may use together. One check reserves between `CHECK_BYTES_MIN` and
 /// `CHECK_BYTES_MAX` of it, so 2 to 16 checks run at once.
 const WORK_BYTES: u32 = 256 << 20;
@@ -182,8 +186,8 @@ impl Compiled {
 }
 
 fn source(revision: &Revision) -> Source<'_> {
-    let Revision { definition, descriptor_set, message_name, .. } = revision;
-    Source { definition, descriptor_set, message_name }
+    let Revision { definition, descriptor_set, message_name, level, .. } = revision;
+    Source { definition, descriptor_set, message_name, ignores_idn_formats: *level < IDN_FORMATS_LEVEL }
 }
 
 /// Compiles a revision. Blocks the calling thread.

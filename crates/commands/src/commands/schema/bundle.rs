@@ -3,6 +3,7 @@
 
 mod avro;
 mod files;
+mod ids;
 mod json;
 #[cfg(test)]
 mod tests;
@@ -12,6 +13,7 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use self::files::Files;
+pub(super) use self::files::without_comments;
 use super::Language;
 
 /// A definition that needs no other file.
@@ -23,13 +25,14 @@ pub(super) struct Bundle {
 }
 
 /// Bundles the `text` of an Avro or JSON Schema definition, which was read from `file` if that is given. Without
-/// `import_dirs`, the directory of `file` is searched. A definition that refers to no file keeps its exact text.
+/// `import_dirs`, the directory of `file` is searched. A definition that the cluster accepts keeps its exact text.
 pub(super) fn bundle(
     language: Language,
-    text: String,
+    text: &str,
     file: Option<&Path>,
     import_dirs: &[PathBuf],
 ) -> Result<Bundle, String> {
+    let text = without_comments(text);
     // A definition that can't be parsed is sent as it is, and the cluster's error explains what is wrong.
     let Ok(root) = serde_json::from_str::<Value>(text.trim_start_matches('\u{feff}')) else {
         return Ok(Bundle { text, notes: Vec::new() });
@@ -43,7 +46,11 @@ pub(super) fn bundle(
     }
 
     let is_avro = matches!(language, Language::Avro);
-    let mut files = Files::new(directories, if is_avro { avro::declarations } else { json::declarations });
+    let mut files = if is_avro {
+        Files::new(directories, avro::declarations, avro::agree)
+    } else {
+        Files::new(directories, json::declarations, |one, other| one == other)
+    };
     let bundled = if is_avro {
         avro::bundle(&root, &mut files)?
     } else {

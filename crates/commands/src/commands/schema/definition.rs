@@ -10,7 +10,7 @@ use prost_types::{FileDescriptorProto, FileDescriptorSet};
 use serde_json::Value;
 
 use super::Language;
-use super::bundle::{Bundle, bundle};
+use super::bundle::{Bundle, bundle, without_comments};
 use super::pruning::prune;
 use crate::terminal::notice;
 
@@ -59,7 +59,8 @@ impl Definition {
             }
         }
         let text = crate::text_file::read(file, FILE_BYTES_MAX).map_err(in_file)?;
-        let is_record = || serde_json::from_str::<Value>(&text).is_ok_and(|it| it["type"] == "record");
+        let is_record =
+            || serde_json::from_str::<Value>(&without_comments(&text)).is_ok_and(|it| it["type"] == "record");
         let language = match (language, ending.as_str()) {
             (Some(language), _) => language,
             (None, "proto") => Language::Protobuf,
@@ -103,7 +104,7 @@ impl Definition {
             return Err(format!("the import directory {} doesn't exist", missing.display()));
         }
         if !matches!(language, Language::Protobuf) {
-            let Bundle { text, notes } = bundle(language, text, file, import_dirs)?;
+            let Bundle { text, notes } = bundle(language, &text, file, import_dirs)?;
             return Ok(Self { language, text, descriptor_set: Vec::new(), notes });
         }
 

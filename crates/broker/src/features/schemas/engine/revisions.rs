@@ -116,6 +116,20 @@ mod tests {
     }
 
     #[test]
+    fn only_a_revision_of_feature_level_7_checks_the_idn_formats() {
+        let accepts = |level, format: &str, text: &str| {
+            let draft = "http://json-schema.org/draft-07/schema#";
+            let definition = serde_json::json!({"$schema": draft, "format": format}).to_string();
+            let validator = compile(SchemaType::JsonSchema, &Revision { definition, level, ..Revision::default() });
+            validator.unwrap().check(quorate_schema::Encoding::Json, format!("\"{text}\"").as_bytes()).is_ok()
+        };
+        for (format, valid) in [("idn-email", "jörg@bücher.example"), ("idn-hostname", "bücher.example")] {
+            assert!(accepts(7, format, valid) && !accepts(7, format, "a b"), "{format}");
+            assert!(accepts(6, format, "a b") && accepts(0, format, ""), "{format}");
+        }
+    }
+
+    #[test]
     fn the_stored_encoding_of_a_schema_is_stable() {
         let id = "r".to_owned();
         let definition = "d".to_owned();

@@ -15,8 +15,8 @@ pub(super) const DEPTH_MAX: usize = 128;
 
 struct Bundler<'a> {
     files: &'a mut Files,
-    /// The JSON text of each type that the bundle has defined so far, by the type's full name.
-    defined: BTreeMap<String, String>,
+    /// The types that the bundle has defined so far, by their full names.
+    defined: BTreeMap<String, Value>,
 }
 
 /// Returns `root` with the definitions of the types that it takes from other files.
@@ -44,6 +44,34 @@ fn collect_definitions(schema: &mut Value, namespace: &str, found: &mut BTreeMap
     }
 }
 
+/// Whether two definitions of a type mean the same.
+pub(super) fn agree(one: &Value, other: &Value) -> bool {
+    conflict(&declarations(one.clone()), other).is_none()
+}
+
+/// The name of a type in `definition` that `known` defines in another way.
+fn conflict(known: &BTreeMap<String, Value>, definition: &Value) -> Option<String> {
+    let outline = |definition: &Value| {
+        let mut outline = definition.clone();
+        name_inner_types(&mut outline, definition["namespace"].as_str().unwrap_or_default());
+        outline
+    };
+    let mut declared = declarations(definition.clone()).into_iter();
+    declared.find(|(name, own)| known.get(name).is_some_and(|other| outline(other) != outline(own))).map(|it| it.0)
+}
+
+/// Replaces the named types inside a type by their full names. Avro's tools define a type where a file first uses it,
+/// so one file has a definition where another has only the name.
+fn name_inner_types(schema: &mut Value, namespace: &str) {
+    for inner in inner_types(schema) {
+        let used = inner.as_str().filter(|name| !BUILT_IN.contains(name)).map(|name| full_name(name, namespace));
+        match used.or_else(|| defined_name(inner, namespace)) {
+            Some(name) => *inner = name.into(),
+            None => name_inner_types(inner, namespace),
+        }
+    }
+}
+
 impl Bundler<'_> {
     /// Adds the missing definitions to a type, in the order in which a parser meets them.
     fn expand(&mut self, schema: &mut Value, namespace: &str, depth: usize) -> Result<(), String> {
@@ -56,12 +84,14 @@ impl Bundler<'_> {
 
         let name = defined_name(schema, namespace);
         if let Some(name) = &name {
-            let text = standalone(schema, name).to_string();
-            match self.defined.insert(name.clone(), text.clone()) {
-                None => {}
+            let definition = standalone(schema, name);
+            if !self.defined.contains_key(name) {
+                self.defined.insert(name.clone(), definition);
+            } else if let Some(name) = conflict(&self.defined, &definition) {
+                return Err(format!("the type {name} is defined twice, in different ways; keep one"));
+            } else {
                 // Two files may each contain the same definition. Only the first stays.
-                Some(earlier) if earlier == text => *schema = name.as_str().into(),
-                Some(_) => return Err(format!("the type {name} is defined twice, in different ways; keep one")),
+                *schema = name.as_str().into();
             }
         }
 

@@ -21,6 +21,9 @@ const COPIED_BYTES_MAX: usize = 4 << 20;
 /// Returns the schemas that a file declares, each by the name with which other files refer to it.
 pub(super) type Declarations = fn(Value) -> BTreeMap<String, Value>;
 
+/// Whether two files that declare one name mean the same.
+pub(super) type Agreement = fn(&Value, &Value) -> bool;
+
 /// A schema that was found by its name.
 pub(super) struct FoundSchema {
     pub(super) path: PathBuf,
@@ -30,6 +33,7 @@ pub(super) struct FoundSchema {
 /// Searches directories level by level, so that a file beside the definition wins over one in a subdirectory.
 pub(super) struct Files {
     declarations: Declarations,
+    agree: Agreement,
     /// The directories that haven't been listed yet. All lie at the same depth, which is searched next.
     unsearched: Vec<PathBuf>,
     searched_entries: usize,
@@ -43,9 +47,10 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(super) fn new(directories: Vec<PathBuf>, declarations: Declarations) -> Self {
+    pub(super) fn new(directories: Vec<PathBuf>, declarations: Declarations, agree: Agreement) -> Self {
         Self {
             declarations,
+            agree,
             unsearched: directories,
             searched_entries: 0,
             by_name: BTreeMap::new(),
@@ -65,7 +70,7 @@ impl Files {
         let mut found: Option<FoundSchema> = None;
         for path in self.by_name.get(name).into_iter().flatten() {
             let Some(schema) = (self.declarations)(read(path)?).remove(name) else { continue };
-            if let Some(first) = found.as_ref().filter(|first| first.schema != schema) {
+            if let Some(first) = found.as_ref().filter(|first| !(self.agree)(&first.schema, &schema)) {
                 return Err(format!(
                     "{} and {} declare {name} in different ways; move one of them, or choose the directories with \
                      --import-dir",
@@ -165,7 +170,38 @@ impl Files {
 
 /// Reads a JSON file. The error begins with its path.
 pub(super) fn read(path: &Path) -> Result<Value, String> {
-    let text = crate::text_file::read(path, FILE_BYTES_MAX);
+    let text = crate::text_file::read(path, FILE_BYTES_MAX).map(|text| without_comments(&text));
     let parsed = text.and_then(|text| serde_json::from_str::<Value>(&text).map_err(|error| error.to_string()));
     parsed.map_err(|why| format!("{}: {why}", path.display()))
+}
+
+/// Removes the comments from JSON, which Avro's Java parser allows. Their line breaks stay, so that errors name the
+/// right line.
+pub(crate) fn without_comments(text: &str) -> String {
+    let mut kept = String::with_capacity(text.len());
+    let mut rest = text;
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    while let Some(char) = rest.chars().next() {
+        let comment_bytes = match rest.get(..2).filter(|_| !is_in_string) {
+            Some("//") => rest.find(['\n', '\r']).unwrap_or(rest.len()),
+            Some("/*") => match rest[2..].find("*/") {
+                Some(inside) => inside + 4,
+                // The parser reports a comment that never ends.
+                None => return kept + rest,
+            },
+            _ => 0,
+        };
+        if comment_bytes > 0 {
+            kept.push(' ');
+            kept.extend(rest[..comment_bytes].matches('\n'));
+            rest = &rest[comment_bytes..];
+            continue;
+        }
+        is_in_string ^= char == '"' && !is_escaped;
+        is_escaped = char == '\\' && !is_escaped;
+        kept.push(char);
+        rest = &rest[char.len_utf8()..];
+    }
+    kept
 }

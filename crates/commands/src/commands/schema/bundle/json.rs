@@ -5,37 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use percent_encoding::percent_decode_str;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde_json::{Map, Value};
-use url::Url;
 
 use super::files::{self, Files};
+use super::ids::{DEFAULT_DRAFT, InnerIds, draft_of, id_of, parts, resolved, split};
 
-/// The keywords whose value is a schema or a list of schemas. A `$ref` under any other, such as `const`, is plain data.
-const WITH_SCHEMAS: [&str; 15] = [
-    "additionalItems",
-    "additionalProperties",
-    "allOf",
-    "anyOf",
-    "contains",
-    "else",
-    "if",
-    "items",
-    "not",
-    "oneOf",
-    "prefixItems",
-    "propertyNames",
-    "then",
-    "unevaluatedItems",
-    "unevaluatedProperties",
-];
-
-/// The keywords whose value has schemas by name.
-const WITH_NAMED_SCHEMAS: [&str; 6] =
-    ["$defs", "definitions", "dependencies", "dependentSchemas", "patternProperties", "properties"];
-
-/// The draft of a definition without `$schema`, in the form that [`draft_of`] returns.
-const DEFAULT_DRAFT: &str = "json-schema.org/draft/2020-12/schema";
+/// The characters that are escaped in the pointer of a reference.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'$').remove(b'~').remove(b'_').remove(b'-');
 
 /// The index of the definition itself in [`Bundler::documents`].
 const ROOT: usize = 0;
@@ -47,7 +24,9 @@ struct Document {
     path: Option<PathBuf>,
     /// The path without links and `..`, by which a file is recognised when another path leads to it.
     real_path: Option<PathBuf>,
+    /// The content without its inner ids.
     content: Value,
+    ids: InnerIds,
 }
 
 /// The schema that a reference names.
@@ -60,6 +39,7 @@ struct Target {
 struct Bundler<'a> {
     files: &'a mut Files,
     import_dirs: &'a [PathBuf],
+    draft: &'a str,
     documents: Vec<Document>,
     /// The targets whose own references are still to be followed.
     pending: Vec<Target>,
@@ -78,18 +58,24 @@ pub(super) fn bundle(
     import_dirs: &[PathBuf],
     files: &mut Files,
 ) -> Result<Value, String> {
+    // Without references, the cluster accepts inner ids.
+    if !has_reference(&mut root.clone()) {
+        return Ok(root.clone());
+    }
     let real_path = file.and_then(|path| fs::canonicalize(path).ok());
     let mut bundler = Bundler {
         files,
         import_dirs,
-        documents: vec![Document { path: file.map(Path::to_owned), real_path, content: root.clone() }],
+        draft: draft_of(root).unwrap_or(DEFAULT_DRAFT),
+        documents: Vec::new(),
         pending: vec![Target { document: ROOT, pointer: String::new() }],
         local_pointers: BTreeSet::from([String::new()]),
         names: BTreeMap::new(),
         taken_names: root["definitions"].as_object().into_iter().flat_map(Map::keys).cloned().collect(),
     };
 
-    let mut bundled = root.clone();
+    bundler.add(file.map(Path::to_owned), real_path, root.clone());
+    let mut bundled = bundler.documents[ROOT].content.clone();
     let mut copies = Map::new();
     while let Some(target) = bundler.pending.pop() {
         if let Some(name) = bundler.names.get(&target).cloned() {
@@ -108,27 +94,32 @@ pub(super) fn bundle(
     Ok(bundled)
 }
 
-/// Returns the file's schema under its `$id`, by which other files may refer to it. A file without an id declares
-/// nothing.
-pub(super) fn declarations(file: Value) -> BTreeMap<String, Value> {
-    id_of(&file).map(|id| (id, file)).into_iter().collect()
+/// Returns the file's schemas under the ids by which other files may refer to them.
+pub(super) fn declarations(mut file: Value) -> BTreeMap<String, Value> {
+    let draft = draft_of(&file).unwrap_or(DEFAULT_DRAFT).to_owned();
+    let ids = InnerIds::take(&mut file, &draft, &|_| false);
+    let inner = ids.by_id.iter().filter_map(|(id, pointer)| Some((inner_name(id), file.pointer(pointer)?.clone())));
+    let mut declared = BTreeMap::from_iter(inner);
+    declared.extend(id_of(&file).map(|id| (id, file)));
+    declared
+}
+
+/// Inner ids are declared under names of their own, so that a file wins over its copy inside another file.
+fn inner_name(id: &str) -> String {
+    format!("the inner id {id}")
+}
+
+fn has_reference(schema: &mut Value) -> bool {
+    parts(schema).into_iter().any(|(path, part)| path == "/$ref" || has_reference(part))
 }
 
 impl Bundler<'_> {
     /// Makes the references in a schema of this document point into the bundle.
     fn redirect(&mut self, schema: &mut Value, document: usize) -> Result<(), String> {
-        for (keyword, value) in schema.as_object_mut().into_iter().flatten() {
-            let keyword = keyword.as_str();
-            match value {
-                Value::String(reference) if keyword == "$ref" => *reference = self.follow(reference, document)?,
-                Value::Object(named) if WITH_NAMED_SCHEMAS.contains(&keyword) => {
-                    named.values_mut().try_for_each(|inner| self.redirect(inner, document))?;
-                }
-                Value::Array(listed) if WITH_SCHEMAS.contains(&keyword) => {
-                    listed.iter_mut().try_for_each(|inner| self.redirect(inner, document))?;
-                }
-                inner if WITH_SCHEMAS.contains(&keyword) => self.redirect(inner, document)?,
-                _ => {}
+        for (path, part) in parts(schema) {
+            match part {
+                Value::String(reference) if path == "/$ref" => *reference = self.follow(reference, document)?,
+                inner => self.redirect(inner, document)?,
             }
         }
         Ok(())
@@ -136,14 +127,23 @@ impl Bundler<'_> {
 
     /// Adds the target of a reference to the pending ones, and returns the reference that the bundle needs for it.
     fn follow(&mut self, reference: &str, from: usize) -> Result<String, String> {
-        let (address, fragment) = reference.split_once('#').unwrap_or((reference, ""));
-        let Some(document) = self.locate(address, from)? else {
+        let (address, fragment) = split(reference);
+        let Some(Target { document, pointer: base }) = self.locate(address, from)? else {
             self.files.note_missing_name();
             return Ok(reference.to_owned());
         };
-        let target = Target { document, pointer: percent_decode_str(fragment).decode_utf8_lossy().into_owned() };
+        let decoded = percent_decode_str(fragment).decode_utf8_lossy().into_owned();
+        let anchored = self.documents[document].ids.by_anchor.get(&(base.clone(), decoded.clone()));
+        let pointer = match anchored {
+            Some(pointer) => pointer.clone(),
+            None if decoded.is_empty() || decoded.starts_with('/') => format!("{base}{decoded}"),
+            None => return Err(format!("$ref is {reference:?}, but no schema there has the anchor {decoded:?}")),
+        };
+        let target = Target { document, pointer };
 
         if document == ROOT {
+            let encoded = utf8_percent_encode(&target.pointer, ESCAPED).to_string();
+            let fragment = if target.pointer == decoded { fragment } else { &encoded };
             if self.local_pointers.insert(target.pointer.clone()) {
                 self.pending.push(target);
             }
@@ -173,34 +173,56 @@ impl Bundler<'_> {
         name
     }
 
-    /// Finds the document that the part of a reference before its `#` names: as a path, or else as an id.
-    fn locate(&mut self, address: &str, from: usize) -> Result<Option<usize>, String> {
+    /// Finds the schema that the part of a reference before its `#` names: in the same file, as a path, or as an id.
+    fn locate(&mut self, address: &str, from: usize) -> Result<Option<Target>, String> {
+        let whole = |document| Some(Target { document, pointer: String::new() });
         if address.is_empty() {
-            return Ok(Some(from));
+            return Ok(whole(from));
         }
-        if let Some(path) = self.file_at(address, from) {
-            return self.open(path).map(Some);
+        let id = resolved(id_of(&self.documents[from].content).as_deref(), address);
+        if let Some(target) = self.inner_schema(from, &id) {
+            return Ok(Some(target));
+        }
+        if let Some(path) = self.file_at(address, self.documents[from].path.as_deref()) {
+            return self.open(path).map(whole);
+        }
+        if let Some(known) = self.documents.iter().position(|it| id_of(&it.content).as_ref() == Some(&id)) {
+            return Ok(whole(known));
+        }
+        if let Some(found) = self.files.find(&id)? {
+            return self.open(found.path).map(whole);
         }
 
-        let base = id_of(&self.documents[from].content).and_then(|id| Url::parse(&id).ok());
-        let id = base.and_then(|base| base.join(address).ok()).map_or_else(|| normalised(address), String::from);
-        if let Some(known) = self.documents.iter().position(|it| id_of(&it.content).as_ref() == Some(&id)) {
-            return Ok(Some(known));
+        let known = |bundler: &Self| (0..bundler.documents.len()).find_map(|it| bundler.inner_schema(it, &id));
+        if known(self).is_none()
+            && let Some(found) = self.files.find(&inner_name(&id))?
+        {
+            self.open(found.path)?;
         }
-        self.files.find(&id)?.map(|found| self.open(found.path)).transpose()
+        Ok(known(self))
+    }
+
+    fn inner_schema(&self, document: usize, id: &str) -> Option<Target> {
+        self.documents[document].ids.by_id.get(id).map(|pointer| Target { document, pointer: pointer.clone() })
     }
 
     /// The file that a relative path names, from the referring file or from an import directory. Real schemas also
     /// leave out the ending, or write `file://` before the path.
-    fn file_at(&self, address: &str, from: usize) -> Option<PathBuf> {
+    fn file_at(&self, address: &str, from: Option<&Path>) -> Option<PathBuf> {
         let relative = percent_decode_str(address.strip_prefix("file://").unwrap_or(address)).decode_utf8().ok()?;
         if Path::new(&*relative).has_root() {
             return None;
         }
-        let own = self.documents[from].path.as_deref().and_then(Path::parent);
-        let directories = own.into_iter().chain(self.import_dirs.iter().map(PathBuf::as_path));
+        let directories = from.and_then(Path::parent).into_iter().chain(self.import_dirs.iter().map(PathBuf::as_path));
         let mut paths = directories.flat_map(|it| [it.join(&*relative), it.join(format!("{relative}.json"))]);
         paths.find(|path| path.is_file())
+    }
+
+    /// Adds a document, and returns its index.
+    fn add(&mut self, path: Option<PathBuf>, real_path: Option<PathBuf>, mut content: Value) -> usize {
+        let ids = InnerIds::take(&mut content, self.draft, &|address| self.file_at(address, path.as_deref()).is_some());
+        self.documents.push(Document { path, real_path, content, ids });
+        self.documents.len() - 1
     }
 
     /// Reads a file unless it is known, and returns the index of its document.
@@ -213,7 +235,7 @@ impl Bundler<'_> {
         let content = files::read(&path)?;
 
         // A bundle has one draft, and another one would give some keywords another meaning.
-        let expected = draft_of(&self.documents[ROOT].content).unwrap_or(DEFAULT_DRAFT);
+        let expected = self.draft;
         if let Some(other) = draft_of(&content).filter(|draft| *draft != expected) {
             return Err(format!(
                 "{} follows {other}, and the definition follows {expected}; give both the same $schema",
@@ -221,8 +243,7 @@ impl Bundler<'_> {
             ));
         }
 
-        self.documents.push(Document { path: Some(path), real_path, content });
-        Ok(self.documents.len() - 1)
+        Ok(self.add(Some(path), real_path, content))
     }
 
     /// Copies a schema from another file, without the keywords that belong to that file.
@@ -248,20 +269,4 @@ impl Bundler<'_> {
         self.files.count_copy(&copy)?;
         Ok(copy)
     }
-}
-
-/// The id of a file. Draft 4 has it in `id`.
-fn id_of(file: &Value) -> Option<String> {
-    let id = file["$id"].as_str().or(file["id"].as_str())?;
-    Some(normalised(id.trim_end_matches('#')))
-}
-
-fn normalised(id: &str) -> String {
-    Url::parse(id).map_or_else(|_| id.to_owned(), String::from)
-}
-
-/// A file's `$schema`, without the scheme and the final `#`, which people write in several ways.
-fn draft_of(file: &Value) -> Option<&str> {
-    let uri = file["$schema"].as_str()?.trim_end_matches('#');
-    Some(uri.split_once("://").map_or(uri, |(_, rest)| rest))
 }

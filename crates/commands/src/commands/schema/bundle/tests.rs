@@ -32,7 +32,7 @@ impl Project {
         let file = self.0.path().join(name);
         let language = if name.ends_with("avsc") { Language::Avro } else { Language::Json };
         let import_dirs = Vec::from_iter(import_dirs.iter().map(|it| self.0.path().join(it)));
-        bundle(language, fs::read_to_string(&file).unwrap(), Some(&file), &import_dirs)
+        bundle(language, &fs::read_to_string(&file).unwrap(), Some(&file), &import_dirs)
     }
 
     fn bundled(&self, name: &str, import_dirs: &[&str]) -> Value {
@@ -60,6 +60,8 @@ fn a_definition_that_refers_to_no_file_keeps_its_text() {
         ("a.json", r##"{ "items": {"$ref": "#/$defs/a"}, "$defs": {"a": {"const": {"$ref": "other.json"}}} }"##),
         ("b.json", r#"{ "$ref": "urn:example:missing" }"#),
         ("c.json", "{ no JSON"),
+        ("e.json", r#"{ "items": {"$id": "https://example.invalid/a", "title": "\"/* \\", "default": "// */"} }"#),
+        ("f.json", r##"{ "items": {"$ref": "#/$defs/a%2Eb"}, "$defs": {"a.b": {"$id": "#a", "$anchor": "b"}} }"##),
         ("d.avsc", r#"{ "type": "record", "name": "A", "fields": [{"name": "next", "type": ["null", "A"]}] }"#),
     ] {
         project.save_text(name, text);
@@ -95,6 +97,78 @@ fn an_avro_type_that_two_files_contain_is_defined_once_if_they_agree() {
 
     project.save("bill.avsc", &record("Bill", &[record("Money", &[json!("string")])]));
     project.assert_refused("order.avsc", "shop.Money is defined twice");
+}
+
+#[test]
+fn avro_files_agree_although_one_defines_an_inner_type_and_the_other_only_names_it() {
+    let project = Project::new();
+    let currency = |symbol: &str| json!({"type": "enum", "name": "Currency", "symbols": [symbol]});
+    let placed = record("Placed", &[record("Money", &[json!(["null", currency("EUR")])])]);
+    let refund = |symbol| record("Refund", &[currency(symbol), record("Money", &[json!(["null", "Currency"])])]);
+    project.save("placed.avsc", &placed);
+    project.save("refund.avsc", &refund("EUR"));
+    project.save("events.avsc", &json!(["shop.Placed", "shop.Refund"]));
+    project.save("reversed.avsc", &json!(["shop.Refund", "shop.Placed"]));
+    project.save("price.avsc", &record("Price", &[json!("Money")]));
+
+    let named = record("Refund", &[json!("shop.Currency"), json!("shop.Money")]);
+    assert_eq!(project.bundled("events.avsc", &[]), json!([placed, named]));
+    assert_eq!(project.bundled("reversed.avsc", &[]), json!([refund("EUR"), record("Placed", &[json!("shop.Money")])]));
+    assert_eq!(project.bundled("price.avsc", &[])["fields"][0]["type"], placed["fields"][0]["type"]);
+
+    project.save("refund.avsc", &refund("CNY"));
+    project.assert_refused("events.avsc", "shop.Currency is defined twice");
+    project.assert_refused("reversed.avsc", "shop.Currency is defined twice");
+}
+
+#[test]
+fn comments_are_removed_from_a_definition_and_from_its_files() {
+    let project = Project::new();
+    let item = record("Item", &[json!("long")]);
+    project.save_text("item.avsc", &format!("/* © \"Shop\n*/ {item} // the end"));
+    project.save_text("order.avsc", &format!("// \"Shop\r\n{}/**/", record("Order", &[json!("Item")])));
+    assert_eq!(project.bundled("item.avsc", &[]), item);
+    assert_eq!(project.bundled("order.avsc", &[]), record("Order", &[item]));
+}
+
+#[test]
+fn inner_ids_and_anchors_become_pointers() {
+    let project = Project::new();
+    let references = json!([{"$ref": "v2/address"}, {"$ref": "v2/address#city"}, {"$ref": "#city"}]);
+    let address =
+        json!({"$id": "v2/address", "$defs": {"a b": {"$anchor": "city"}}, "items": {"$ref": "#/$defs/a%20b"}});
+    let definitions = json!({"address": address, "city": {"$anchor": "city"}});
+    project.save("a.json", &json!({"$id": "https://example.invalid/a", "allOf": references, "$defs": definitions}));
+
+    let bundled = project.bundled("a.json", &[]);
+    let city = json!({"$ref": "#/$defs/address/$defs/a%20b"});
+    assert_eq!(bundled["allOf"], json!([{"$ref": "#/$defs/address"}, city, {"$ref": "#/$defs/city"}]));
+    assert_eq!(bundled["$defs"]["address"], json!({"$defs": {"a b": {"$anchor": "city"}}, "items": city}));
+}
+
+#[test]
+fn a_json_reference_finds_an_inner_id_or_an_anchor_in_another_file() {
+    let project = Project::new();
+    let digest = json!({"$id": "https://example.invalid/digest", "items": {"$ref": "size.json#bytes"}});
+    project.save("defs.json", &json!({"$defs": {"digest": digest}}));
+    project.save("size.json", &json!({"not": {"$anchor": "bytes"}}));
+    let copy = json!({"items": {"$ref": "#/definitions/size_not"}});
+    for reference in ["https://example.invalid/digest", "defs.json#/$defs/digest"] {
+        project.save("a.json", &json!({"$ref": reference}));
+        let expected = json!({"defs__defs_digest": copy, "size_not": {"$anchor": "bytes"}});
+        assert_eq!(project.bundled("a.json", &[])["definitions"], expected);
+    }
+}
+
+#[test]
+fn an_id_beside_a_reference_has_no_effect_in_draft_4() {
+    let project = Project::new();
+    let definitions = json!({"item": {"id": "#item"}});
+    let items = json!([{"id": "https://example.invalid/a", "$ref": "#/definitions/item"}, {"$ref": "#item"}]);
+    let draft = "http://json-schema.org/draft-04/schema#";
+    project.save("a.json", &json!({"$schema": draft, "items": items, "definitions": definitions}));
+    let item = json!({"$ref": "#/definitions/item"});
+    assert_eq!(project.bundled("a.json", &[])["items"], json!([item, item]));
 }
 
 #[test]
@@ -200,7 +274,7 @@ fn a_json_file_that_cannot_be_bundled_is_named() {
     for (reference, expected) in [
         ("old.json", "old.json follows json-schema.org/draft-04/schema"),
         ("item.json#/title", "item.json has no schema at \"#/title\""),
-        ("item.json#anchor", "needs a pointer"),
+        ("item.json#anchor", "has the anchor \"anchor\""),
         ("broken.json", "broken.json: EOF"),
         ("huge.json", "huge.json: the file is larger"),
     ] {
