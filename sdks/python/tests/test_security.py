@@ -118,6 +118,17 @@ def test_a_new_connection_uses_the_current_tls_files(closed: DevCluster, tmp_pat
         until(connects)
 
 
+@pytest.mark.parametrize("content", [b"", b"0\x82\x01\xff"], ids=["empty", "DER"])
+def test_a_ca_file_without_pem_is_named_in_the_error(closed: DevCluster, tmp_path: Path, content: bytes) -> None:
+    file = tmp_path / "wrong.crt"
+    file.write_bytes(content)
+    with (
+        pytest.raises((QuorateError, ValueError), match=r"wrong\.crt: contains no certificate; expected PEM"),
+        Client(closed.servers, key_file=closed.key_file, tls=Tls(file), timeout=1) as client,
+    ):
+        client.topics.list()
+
+
 def test_a_key_function_that_hangs_does_not_outlast_the_timeout(closed: DevCluster) -> None:
     keys = Queue[str]()
     try:

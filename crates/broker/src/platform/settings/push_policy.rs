@@ -169,6 +169,17 @@ mod tests {
     }
 
     #[test]
+    fn a_host_outside_ascii_is_the_same_as_its_punycode() {
+        let urls = ["https://bücher.example/hooks", "https://xn--bcher-kva.example/hooks"];
+        for prefix in urls {
+            for url in urls {
+                assert_eq!(policy(&[prefix], &[]).check_url(url).unwrap().as_str(), urls[1]);
+            }
+            assert_eq!(policy(&[prefix], &[]).check_url("https://bucher.example/hooks"), Err(UrlRefusal::NotListed));
+        }
+    }
+
+    #[test]
     fn a_url_must_match_the_scheme_host_port_and_whole_path_segments_of_a_prefix() {
         let policy = policy(&["https://shop.example/hooks", "https://*.run.example", "http://127.0.0.1:*/"], &[]);
         for url in [

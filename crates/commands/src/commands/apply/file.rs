@@ -56,13 +56,17 @@ impl Resources {
         let line_at = |offset: usize| 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
         let mut resources: Self = toml::from_str(&text).map_err(|error| {
             let line = line_at(error.span().map_or(0, |span| span.start));
-            let quoted: String = text.lines().nth(line - 1).unwrap_or_default().trim().chars().take(100).collect();
+            let written = text.lines().nth(line - 1).unwrap_or_default();
+            let quoted: String = written.trim().chars().take(100).collect();
             let hint = match quoted.as_str() {
                 "[schema]" | "[bus]" | "[topic]" | "[subscription]" | "[route]" | "[schedule]" => {
                     format!("; write [{quoted}]")
                 }
                 _ if quoted.contains(['“', '”', '‘', '’']) => "; write straight quotes".to_owned(),
-                _ => String::new(),
+                _ => match written.chars().find(|char| is_invisible(*char)) {
+                    Some(char) => format!("; it has the invisible character U+{:04X}", u32::from(char)),
+                    None => String::new(),
+                },
             };
             format!("line {line}, `{quoted}`: {}{hint}", error.message().trim_end())
         })?;
@@ -121,18 +125,24 @@ impl Resources {
     }
 }
 
+/// Whether this is a space outside ASCII, such as the no-break spaces in text that is copied from a web page.
+fn is_invisible(char: char) -> bool {
+    (char.is_whitespace() && !char.is_ascii()) || matches!(char, '\u{200b}' | '\u{feff}')
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn an_invalid_resource_file_is_reported_with_its_line_and_cause() {
-        let cases: [(&[u8], &str); 11] = [
+        let cases: [(&[u8], &str); 12] = [
             (b"[[topic]]\nname = 'a'\npartition = 2", "line 3, `partition = 2`: unknown field `partition`, expected"),
             (b"[[topic]]\nname = 'a'\nretention = 7", "line 3, `retention = 7`: time unit needed"),
             (b"[[topic]]\nname = 'a'\npartitions = 0", "line 3, `partitions = 0`: invalid value"),
             (b"[topic]\nname = 'a'", "write [[topic]]"),
             ("[[topic]]\nname = “a”".as_bytes(), "write straight quotes"),
+            ("[[topic]]\nname =\u{a0}'a'".as_bytes(), "invisible character U+00A0"),
             (b"[[topic]]\nname = 'bl\xe5'", "line 2 has a character that isn't UTF-8"),
             (b"[[topic]]\nname = 'a b'", "a b"),
             (b"[[topic]]\nname = 'a'\n[[topic]]\nname = 'a'", "topic a is declared twice"),

@@ -6,7 +6,8 @@ use std::time::Duration;
 use clap::ValueEnum;
 use quorate_client::{PushFormat, RetryPolicy, Start};
 use quorate_model::period::parse_duration;
-use serde::de::{Deserialize, Deserializer, Error, Visitor};
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{Deserialize, Deserializer, Error, MapAccess, Unexpected, Visitor};
 
 use crate::commands::route::{By, destination};
 use crate::commands::schedule::settings as schedule;
@@ -15,10 +16,10 @@ use crate::commands::topic::settings::{acknowledged_limit, local_size_limit};
 pub(super) use crate::values::pairs;
 use crate::values::{self, Limit};
 
-/// Accepts a string or a whole number, and returns it as text.
+/// Accepts a string, a whole number or a TOML date, and returns it as text.
 struct Text;
 
-impl Visitor<'_> for Text {
+impl<'de> Visitor<'de> for Text {
     type Value = String;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -31,6 +32,12 @@ impl Visitor<'_> for Text {
 
     fn visit_i64<E: Error>(self, number: i64) -> Result<String, E> {
         Ok(number.to_string())
+    }
+
+    /// The TOML parser presents a date as a map.
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<String, A::Error> {
+        let date = toml::value::Datetime::deserialize(MapAccessDeserializer::new(map));
+        date.map(|date| date.to_string()).map_err(|_| A::Error::invalid_type(Unexpected::Map, &self))
     }
 }
 
@@ -81,4 +88,20 @@ fn strategy(text: &str) -> Result<By, String> {
 /// Returns a topic's name, unless it is empty.
 pub(super) fn unless_empty(name: &str) -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn a_time_may_be_a_date_of_toml() {
+        let parse = |value: &str| {
+            toml::from_str::<BTreeMap<String, Position>>(&format!("from = {value}")).map(|table| table["from"].0)
+        };
+        assert_eq!(parse("1970-01-01T01:00:02+01:00"), Ok(Start::Time(2_000)));
+        assert!(parse("{ year = 1970 }").is_err_and(|error| error.message().contains("in quotes")));
+    }
 }

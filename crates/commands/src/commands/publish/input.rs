@@ -73,7 +73,7 @@ struct Printed {
     data_base64: Option<String>,
     ordering_key: Option<String>,
     attributes: Option<BTreeMap<String, String>>,
-    priority: Option<u8>,
+    priority: Option<serde_json::Value>,
     deliver_at: Option<String>,
     expire_at: Option<String>,
     deduplication_id: Option<String>,
@@ -210,7 +210,19 @@ fn printed(text: &[u8]) -> serde_json::Result<Printed> {
     if !text.trim_ascii_start().starts_with(b"{") {
         return Err(serde_json::Error::custom("write a JSON object as `quorate read -o json` prints it"));
     }
-    serde_json::from_slice(text)
+    let mut json = serde_json::Deserializer::from_slice(text);
+    let printed = serde_path_to_error::deserialize(&mut json).map_err(|error| {
+        // The text of this error begins with the field's name.
+        if error.inner().is_data() { serde_json::Error::custom(&error) } else { error.into_inner() }
+    })?;
+    json.end().map(|()| printed)
+}
+
+/// Also accepts `3.0` and `"3"`, as exports of tables write them.
+fn priority(value: &serde_json::Value) -> Result<u8, String> {
+    let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let digits = text.strip_suffix(".0").unwrap_or(&text);
+    digits.parse().map_err(|_| format!("priority: {value} isn't a whole number from 0 to 9"))
 }
 
 /// Formats a JSON error without its line number, which is relative to the object.
@@ -239,7 +251,7 @@ impl Printed {
             data,
             ordering_key: self.ordering_key.unwrap_or_default(),
             attributes: self.attributes.unwrap_or_default(),
-            priority: self.priority.unwrap_or_default(),
+            priority: self.priority.as_ref().map_or(Ok(0), priority)?,
             deliver_at: time("deliver_at", self.deliver_at)?,
             expire_at: time("expire_at", self.expire_at)?,
             deduplication_id: self.deduplication_id,
@@ -307,6 +319,14 @@ mod tests {
     }
 
     #[test]
+    fn a_priority_may_be_written_with_a_point_or_in_quotes() {
+        for written in ["3", "3.0", r#""3""#] {
+            let found = read(&json(), &format!(r#"{{"data":"tea","priority":{written}}}"#)).expect("well-formed");
+            assert_eq!(found[0].entry.priority, 3, "{written}");
+        }
+    }
+
+    #[test]
     fn json_input_keeps_every_message_field() {
         let line = r#"{"message_id":"04","topic":"tea","partition":2,"offset":7,"ordering_key":"cup","attributes":{"kind":"green"},"publish_time":"2026-01-31T12:00:00.000Z","priority":3,"deliver_at":"2030-01-31T12:00:00.000Z","delivery_attempt":1,"data_base64":"/wA="}"#;
         let expected = Entry {
@@ -336,6 +356,9 @@ mod tests {
             (r#"{"data_base64":"?"}"#, "data_base64"),
             (r#"{"data":"tea","deliver_at":"soon"}"#, "deliver_at"),
             (r#"{"data":"tea""#, "EOF"),
+            (r#"{"data":"tea"} x"#, "trailing"),
+            (r#"{"data":"tea","priority":0.5}"#, "priority: 0.5 isn't"),
+            (r#"{"data":"tea","attributes":{"cups":2}}"#, "attributes.cups: invalid type"),
         ];
         for (text, expected) in cases {
             let error = read(&json(), &format!("{{\"data\":\"\"}}\n{text}")).expect_err(text);
