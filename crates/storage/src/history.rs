@@ -78,7 +78,7 @@ impl StoreHistory {
 
         let current_run = runs.keys().next_back().map_or(1, |last| last + 1);
         let current_run_id = fastrand::u64(..);
-        let run = [current_run_id, storage.opened_at_commit()];
+        let run = [current_run_id, storage.opened_at_commit];
         runs.insert(current_run, run);
         let table = Table::Node;
         let mut ops = vec![RowOp::Put { table, key: keys::run(current_run), value: numbers::encode(run) }];

@@ -250,10 +250,7 @@ pub(crate) fn lanes(replica: ReplicaId) -> Range<Vec<u8>> {
 /// Key of a message id or transaction id in the deduplication index. `id` must have passed
 /// [`Storage::keyed_hash`](crate::Storage::keyed_hash).
 pub(crate) fn id(replica: ReplicaId, period: u64, id: u128) -> Vec<u8> {
-    let mut key = tagged(replica, STATE_ID);
-    key.extend(period.to_be_bytes());
-    key.extend(id.to_be_bytes());
-    key
+    [&replica.get().to_be_bytes()[..], &[STATE_ID], &period.to_be_bytes(), &id.to_be_bytes()].concat()
 }
 
 /// Key of a message in the stream index. `stream` must have passed [`Storage::keyed_hash`](crate::Storage::keyed_hash).

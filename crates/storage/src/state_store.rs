@@ -1,7 +1,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -29,8 +28,6 @@ pub struct StateStore {
     replica: ReplicaId,
     recent: Arc<Mutex<Recent>>,
     lane_writes: Arc<LaneWrites>,
-    /// Number of deduplication rows in the writer's queue.
-    unwritten_ids: Arc<AtomicUsize>,
     unwritten_events: Arc<UnwrittenEvents>,
 }
 
@@ -64,7 +61,6 @@ impl StateStore {
             replica,
             recent: Arc::default(),
             lane_writes: Arc::default(),
-            unwritten_ids: Arc::default(),
             unwritten_events: Arc::default(),
         }
     }
@@ -81,10 +77,6 @@ impl StateStore {
         &self.lane_writes
     }
 
-    pub(crate) fn unwritten_ids(&self) -> &Arc<AtomicUsize> {
-        &self.unwritten_ids
-    }
-
     pub(crate) fn unwritten_events(&self) -> &Arc<UnwrittenEvents> {
         &self.unwritten_events
     }
@@ -96,6 +88,7 @@ impl StateStore {
 
     /// Replaces the checkpoint, in order with the log.
     pub fn save_checkpoint(&self, checkpoint: &Checkpoint) {
+        self.storage.write_buffered_ids();
         self.storage.write_ordered(vec![self.checkpoint_row(checkpoint)], Completion::None);
     }
 
@@ -105,6 +98,7 @@ impl StateStore {
     /// # Panics
     /// If the checkpoint has no applied entry.
     pub fn keep_checkpoint(&self, checkpoint: &Checkpoint) {
+        self.storage.write_buffered_ids();
         self.storage.write_ordered(vec![self.kept_row(checkpoint)], Completion::None);
     }
 
@@ -173,6 +167,7 @@ impl StateStore {
         checkpoint: &Checkpoint,
     ) -> Result<PurgeOutcome, StorageError> {
         assert_eq!(log.replica(), self.replica, "a checkpoint and its log are one replica's");
+        self.storage.write_buffered_ids();
         let row = self.checkpoint_row(checkpoint);
         let Some(upto) = checkpoint.last_applied else {
             return self.storage.commit(vec![row]).await.map(|()| PurgeOutcome::Unchanged);

@@ -200,7 +200,7 @@ async fn id_lookup_returns_the_newest_row_and_omits_deleted_periods() {
     use quorate_model::partition::commit::{Outcome, Remembered};
     let state = StateStore::new(&storage(), REPLICA);
     let row = |time_ms| Remembered { time_ms, outcome: Outcome::Appended(Offset::ZERO) };
-    // The test writes more ids than the state machine keeps in memory, so the lookup must wait for their rows.
+    // A new period enqueues the buffered rows, so each lookup must wait for them.
     let put = |period, ids: Range<u128>, keep_from| {
         state.put_ids(&IdRows { period, rows: ids.map(|id| (id, row(period))).collect(), keep_from });
     };
@@ -209,6 +209,39 @@ async fn id_lookup_returns_the_newest_row_and_omits_deleted_periods() {
     assert_eq!(state.find_ids(0..=1, &[0, 1, 5_000]).await.unwrap(), [(0, row(0)), (1, row(1))].into());
     put(2, 2..5_000, Some(1));
     assert_eq!(state.find_ids(0..=2, &[0, 1]).await.unwrap(), [(1, row(1))].into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn buffered_ids_are_written_before_each_kind_of_checkpoint_and_when_the_buffer_is_full() {
+    use quorate_model::partition::commit::{Outcome, Remembered};
+    let row = Remembered { time_ms: 1, outcome: Outcome::Appended(Offset::ZERO) };
+    let ids = |count| IdRows { period: 0, rows: (0..count).map(|id| (id, row)).collect(), keep_from: None };
+    for cause in ["save", "keep", "install", "full"] {
+        let disk = SimDisk::new(|| Duration::from_millis(1));
+        let storage = disk.open(Path::new("sim")).unwrap();
+        let state = StateStore::new(&storage, REPLICA);
+        let log = log_of(&storage, 10).await;
+        state.put_ids(&ids(1));
+        assert_eq!(state.find_ids(0..=0, &[0]).await.unwrap().len(), 1);
+        assert!(StateStore::new(&storage, ReplicaId::new(8)).find_ids(0..=0, &[0]).await.unwrap().is_empty());
+        match cause {
+            "save" => state.save_checkpoint(&checkpoint(5)),
+            "keep" => state.keep_checkpoint(&checkpoint(5)),
+            "install" => assert!(state.install_checkpoint(&log, &checkpoint(20)).await.is_ok()),
+            _ => state.put_ids(&ids(20_000)),
+        }
+        state.synced().await.unwrap();
+        disk.crash();
+        let restarted = StateStore::new(&disk.open(Path::new("sim")).unwrap(), REPLICA);
+        assert_eq!(restarted.find_ids(0..=0, &[0]).await.unwrap(), [(0, row)].into(), "{cause}");
+    }
+
+    let storage = storage();
+    StateStore::new(&storage, REPLICA).put_ids(&ids(1));
+    storage.destroy_replica(REPLICA).await.unwrap();
+    storage.write_buffered_ids();
+    storage.written().await.unwrap();
+    assert_eq!(storage.list_replicas().await.unwrap(), []);
 }
 
 #[tokio::test(start_paused = true)]

@@ -34,12 +34,13 @@ pub struct Storage {
     control: Arc<dyn EngineControl>,
     tails: Arc<TailBudget>,
     blocks: Arc<crate::records::BlockCache>,
+    pub(crate) ids: Arc<crate::ids::IdBuffer>,
     pub(crate) tier: Arc<OnceLock<Arc<dyn crate::TierSource>>>,
     read_permits: Arc<Semaphore>,
     /// Set once [`Storage::admit_level`] has enqueued the layout version for rows above the first feature level.
     newer: Arc<OnceLock<()>>,
     /// The last commit that recovery found.
-    opened_at_commit: u64,
+    pub(crate) opened_at_commit: u64,
     /// `None`: the directory isn't encrypted.
     encryption: Option<Arc<Encryption>>,
 }
@@ -174,6 +175,7 @@ impl Storage {
             damage,
             copies: Arc::default(),
             blocks: Arc::default(),
+            ids: Arc::default(),
             tier: Arc::default(),
             control,
             tails,
@@ -188,10 +190,6 @@ impl Storage {
 
     pub(crate) fn encryption(&self) -> Option<&Encryption> {
         self.encryption.as_deref()
-    }
-
-    pub(crate) fn opened_at_commit(&self) -> u64 {
-        self.opened_at_commit
     }
 
     pub(crate) fn synced_commit(&self) -> u64 {
@@ -476,6 +474,7 @@ impl Storage {
 
     /// Deletes every row of a replica, durably. The replica must be closed; its id is never used again.
     pub async fn destroy_replica(&self, replica: ReplicaId) -> Result<(), StorageError> {
+        self.write_buffered_ids();
         let rows = keys::replica_rows(replica);
         let delete = |table| RowOp::DeleteRange { table, from: rows.start.clone(), to: rows.end.clone() };
         self.commit(REPLICA_TABLES.into_iter().map(delete).collect()).await?;
@@ -489,6 +488,7 @@ impl Storage {
         if let Some(encryption) = &self.encryption {
             encryption.stop_rotation();
         }
+        self.write_buffered_ids();
         self.writer.close().await;
         self.control.close().await;
     }

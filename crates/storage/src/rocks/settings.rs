@@ -184,10 +184,17 @@ pub(super) fn column_families(
 /// Returns the options for which the bindings have no setter.
 fn options_without_setters(table: Table) -> Result<Options, rocksdb::Error> {
     let mut text = format!("memtable_max_range_deletions={BUFFERED_RANGE_DELETIONS_MAX}");
-    if matches!(table, Table::Log | Table::Raft) {
+    text.push_str(match table {
         // Each replica writes its keys nearly in order. An insert hint per replica id saves a search.
-        text.push_str(";memtable_insert_with_hint_prefix_extractor=fixed:8");
-    }
+        Table::Log | Table::Raft => ";memtable_insert_with_hint_prefix_extractor=fixed:8",
+        // Deduplication ids come in sorted runs, so each replica gets a hint per kind of row. The write buffer's Bloom
+        // filter saves the search for an id that doesn't exist.
+        Table::State => {
+            ";memtable_insert_with_hint_prefix_extractor=fixed:9\
+             ;memtable_whole_key_filtering=true;memtable_prefix_bloom_size_ratio=0.02"
+        }
+        Table::Node | Table::Index => "",
+    });
     Options::default().get_options_from_string(text)
 }
 

@@ -2,8 +2,8 @@
 //!
 //! Ten minutes of ids don't fit a checkpoint, so they are storage rows, grouped in *periods*. A period ends once it has
 //! lasted [`DEDUPLICATION_MS`], or the topic's window if that is longer, and holds [`TRANSACTIONS_REMEMBERED`] ids; the
-//! period before it is then deleted. The newest ids are also in the state machine: their rows may not be written yet,
-//! and a replica that starts from a snapshot has no rows.
+//! period before it is then deleted. The newest ids are also in the state machine, because a replica that starts
+//! from a snapshot has no rows.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -108,12 +108,13 @@ impl Ids {
     pub fn find(&self, ids: &BTreeSet<u128>) -> BTreeMap<u128, Remembered> {
         let mut found = BTreeMap::new();
         if !ids.is_empty() {
-            // Ids are hashes, so a filter on one byte rules out most of them much faster than a set lookup.
-            let mut may_be_wanted = [false; 256];
-            let byte = |id: &u128| usize::from(id.to_le_bytes()[0]);
-            ids.iter().for_each(|id| may_be_wanted[byte(id)] = true);
+            // Ids are hashes, so a filter on 14 bits rules out most of them much faster than a set lookup.
+            const SLOTS: usize = 1 << 14;
+            let mut may_be_wanted = [false; SLOTS];
+            let slot = |id: &u128| usize::try_from(id % SLOTS as u128).unwrap_or_default();
+            ids.iter().for_each(|id| may_be_wanted[slot(id)] = true);
             // If an id occurs twice, the later entry wins.
-            found.extend(self.newest.iter().filter(|(id, _)| may_be_wanted[byte(id)] && ids.contains(id)).copied());
+            found.extend(self.newest.iter().filter(|(id, _)| may_be_wanted[slot(id)] && ids.contains(id)).copied());
         }
         found
     }
