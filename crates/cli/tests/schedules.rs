@@ -117,7 +117,7 @@ fn apply_and_http_manage_the_same_schedules() {
 }
 
 #[test]
-fn apply_changes_no_schedule_after_a_failed_one_unless_it_is_parallel() {
+fn apply_prints_the_schedules_that_it_changed_together_with_a_failed_one() {
     // A schedule's data is checked against the schema only when the schedule is stored.
     let file = br#"
         schema = [{ name = "number", type = "json", definition = '{"type": "number"}' }]
@@ -129,9 +129,9 @@ fn apply_changes_no_schedule_after_a_failed_one_unless_it_is_parallel() {
     "#;
     let cluster = Cluster::start(1);
 
-    cluster.user().run_with_input(&["apply", "-f", "-"], file).fails(1, &["schedule a"]);
-    assert_eq!(cluster.line("schedule ls -o json").ok().text(), "");
-
+    let applied = cluster.user().run_with_input(&["apply", "-f", "-"], file);
+    assert!(applied.text().ends_with("created schedule b\n"), "{}", applied.text());
+    applied.fails(1, &["schedule a"]);
     cluster.user().run_with_input(&["apply", "-f", "-", "--parallel"], file).fails(1, &["schedule a"]);
     assert_eq!(cluster.line("schedule ls -o json").ok().object()["name"], "b");
 }

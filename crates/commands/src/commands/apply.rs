@@ -1,5 +1,6 @@
 //! `quorate apply`: makes the cluster's schemas, topics, subscriptions, routes and schedules match a file.
 
+mod batches;
 mod buses;
 mod file;
 mod plan;
@@ -13,7 +14,6 @@ mod values;
 use std::path::PathBuf;
 
 use clap::Args;
-use futures::future::join_all;
 use quorate_client::{Client, Reason};
 use quorate_model::access::Pattern;
 
@@ -49,8 +49,8 @@ pub(crate) struct Apply {
     /// for names that begin with `payments.`, or `*` for all
     #[arg(long, value_name = "PATTERN", value_parser = Pattern::parse)]
     prune: Option<Pattern>,
-    /// Change up to 32 schedules at once, which is faster. If one fails, later ones may have been changed too
-    #[arg(long)]
+    /// Has no effect: independent changes are always made concurrently
+    #[arg(long, hide = true)]
     parallel: bool,
     #[command(flatten)]
     confirmation: Confirmation,
@@ -79,7 +79,7 @@ impl Apply {
                     consent = Consent::Removals;
                 }
             }
-            resources.apply(&client, prune, self.parallel, consent, &mut report).await?;
+            resources.apply(&client, prune, consent, &mut report).await?;
         }
         match changes {
             _ if output.is_json() => Ok(()),
@@ -93,14 +93,13 @@ impl Apply {
 impl Resources {
     /// Creates and updates the resources without printing anything.
     pub(crate) async fn apply_quietly(&self, client: &Client) -> Result<(), Failure> {
-        self.apply(client, None, false, Consent::None, &mut |_| Ok(())).await
+        self.apply(client, None, Consent::None, &mut |_| Ok(())).await
     }
 
     async fn apply(
         &self,
         client: &Client,
         prune: Option<&Pattern>,
-        is_parallel: bool,
         consent: Consent,
         report: &mut impl FnMut(&Step) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
@@ -108,12 +107,11 @@ impl Resources {
         let mut attempt = 1;
         'planning: loop {
             let steps = plan::plan(self, &Existing::load(client, self).await?, prune)?;
-            let batches = if is_parallel { plan::batches(&steps) } else { Vec::from_iter(steps.chunks(1)) };
-            for batch in batches {
-                let results = join_all(batch.iter().map(|step| step.execute(client, consent))).await;
+            for batch in batches::cut(&steps) {
+                let results = batches::execute(batch, |step| step.execute(client, consent)).await;
                 // Every change that was made is reported, also one that was sent together with a failed one.
                 let mut failed = None;
-                for (step, result) in batch.iter().zip(results) {
+                for (step, result) in results {
                     match result {
                         Ok(()) => report(step)?,
                         Err(error) => failed = failed.or(Some((step, error))),

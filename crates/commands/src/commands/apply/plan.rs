@@ -12,16 +12,13 @@ use quorate_model::access::Pattern;
 use quorate_model::names::{SAGAS_SUFFIX, is_managed_subscription, is_managed_topic};
 use serde::Serialize;
 
+use super::batches::REQUESTS_AT_ONCE;
 use super::schemas::DeclaredSchema;
 use super::{Resources, schedules};
 use crate::commands::subscription::controls::changing;
 use crate::failure::Failure;
 use crate::removal::{Consent, Removal, forcing};
 use crate::terminal::notice;
-
-/// The most requests about schedules that are in flight together. Each change waits for the disks of a quorum, so
-/// sending many schedules one by one would be slow.
-const SCHEDULES_AT_ONCE: usize = 32;
 
 /// The changeable settings of a resource, as text, under their keys in the file.
 pub(super) type Settings = Vec<(&'static str, String)>;
@@ -52,7 +49,7 @@ pub(super) struct Step {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     changes: Vec<Change>,
     #[serde(skip)]
-    operation: Operation,
+    pub(super) operation: Operation,
 }
 
 #[derive(Serialize)]
@@ -109,7 +106,7 @@ impl Existing {
         let schedules = client.schedules().list(None).await?;
         let schedules = BTreeMap::from_iter(schedules.into_iter().map(|it| (it.spec.name.clone(), it.spec)));
         let mut wanted_schedules = Vec::new();
-        for batch in declared.schedules.chunks(SCHEDULES_AT_ONCE) {
+        for batch in declared.schedules.chunks(REQUESTS_AT_ONCE) {
             let checks = batch.iter().map(|schedule| schedule.check(client, schedules.get(&schedule.name)));
             for checked in join_all(checks).await {
                 wanted_schedules.push(checked?);
@@ -256,21 +253,6 @@ impl<'a> Draft<'a> {
             }
         }
     }
-}
-
-/// Cuts the steps into batches. The steps of one batch may be sent concurrently.
-///
-/// Only schedules are independent of each other. A topic's placement depends on the topics before it, and the older
-/// subscriptions of a queue decide which jobs a new one gets.
-pub(super) fn batches(steps: &[Step]) -> Vec<&[Step]> {
-    let runs = steps.chunk_by(|one, next| {
-        matches!(
-            (&one.operation, &next.operation),
-            (Operation::PutSchedule { .. }, Operation::PutSchedule { .. })
-                | (Operation::DeleteSchedule, Operation::DeleteSchedule)
-        )
-    });
-    runs.flat_map(|run| run.chunks(SCHEDULES_AT_ONCE)).collect()
 }
 
 /// Returns the steps of `--prune`: they delete the resources that match `pattern` and aren't in the file. `used` maps
@@ -431,19 +413,5 @@ impl Step {
                 subscriptions.delete(name).await.or_else(|error| is_gone(error, Reason::SubscriptionNotFound))
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_steps_for_schedules_share_a_batch_of_concurrent_requests() {
-        let schedules = (0..=SCHEDULES_AT_ONCE).map(|_| Operation::DeleteSchedule);
-        let operations = schedules.chain([Operation::DeleteTopic, Operation::DeleteTopic]);
-        let steps = Vec::from_iter(operations.map(|operation| Step::new("delete", "any", "name", operation)));
-        let sizes = Vec::from_iter(batches(&steps).into_iter().map(<[Step]>::len));
-        assert_eq!(sizes, [SCHEDULES_AT_ONCE, 1, 1, 1]);
     }
 }
