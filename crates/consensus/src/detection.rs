@@ -12,6 +12,7 @@
 //! - `elections`: which groups lack a leader, and when this node campaigns for each. No I/O.
 //! - `disk`: whether this node's disk is too slow to lead.
 //! - `detector`: the task that exchanges heartbeats and acts on all three.
+//! - `space`, `throttle`, `light`: the nodes' free space and light publishers, which the heartbeats also carry.
 //!
 //! Safety doesn't depend on failure detection. A false suspicion only costs an election.
 
@@ -22,10 +23,12 @@ mod disk;
 mod elections;
 #[cfg(test)]
 mod elections_tests;
+pub(crate) mod light;
 pub(crate) mod space;
 mod suspicions;
 #[cfg(test)]
 mod suspicions_tests;
+mod throttle;
 
 use std::time::Duration;
 

@@ -215,6 +215,7 @@ impl RaftGroup {
         self.inner.peers.check_level(&command)?;
         self.check_disk_space(&command)?;
         self.check_queue(&command)?;
+        let reply_at = self.charge_disks(&command);
         let (responder, answered) = ProgressResponder::complete_only();
         {
             let mut refused_until = self.inner.submit_lock.lock().await;
@@ -226,6 +227,10 @@ impl RaftGroup {
         let pending = async move {
             match answered.await {
                 Ok(Ok(response)) => {
+                    if let Some(reply_at) = reply_at.filter(|at| *at > Instant::now()) {
+                        // Boxed: this wait is rare, and would make the future of every write larger.
+                        Box::pin(tokio::time::sleep_until(reply_at)).await;
+                    }
                     response.data.ok_or_else(|| ProposeError::Unknown { why: "the entry was not a command".to_owned() })
                 }
                 Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(group.not_leader(&forward)),
@@ -284,6 +289,19 @@ impl RaftGroup {
             return Ok(());
         }
         Err(ProposeError::DiskFull { node: NodeId::new(node), backlog: None })
+    }
+
+    /// The earliest time for the reply to an append, while a replica's disk has little room. A publisher has only so
+    /// much in flight, so late replies slow it down, whatever its protocol. Dead letters free space, and are exempt.
+    fn charge_disks(&self, command: &Bytes) -> Option<Instant> {
+        let peers = &self.inner.peers;
+        let throttle = peers.detector().throttle();
+        if throttle.is_idle() || !PartitionCommand::is_append(command) || DeadLetterOutbox::is_letter(command) {
+            return None;
+        }
+        let mut replicas = self.voter_nodes();
+        replicas.retain(|node| peers.is_reachable(NodeId::new(*node)));
+        Some(throttle.charge(&replicas, peers.nodes().len() + 1, command.len()))
     }
 
     /// Replicates a command and waits for its reply.

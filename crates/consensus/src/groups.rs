@@ -280,10 +280,21 @@ impl RaftGroups {
         self.inner.storage.admit_level(level);
     }
 
-    /// Sets the level of this node's disk, and the size of its reserve.
-    pub fn set_disk_level(&self, level: DiskLevel, reserve: u64) {
-        self.inner.peers.detector().set_disk_level(self.inner.config.node.get(), level, reserve);
+    /// Sets the level of this node's disk, the size of its reserve, and the bytes that fit until it is low.
+    pub fn set_disk_level(&self, level: DiskLevel, reserve: u64, room: u64) {
+        let me = self.inner.config.node.get();
+        let detector = self.inner.peers.detector();
+        detector.set_disk_level(me, level, reserve);
+        // A low disk may stay low, and must not slow down the partitions that have a majority without it.
+        detector.throttle().set_room(me, (level < DiskLevel::Low).then_some(room));
+        self.inner.storage.background_budget().set_disk_is_short(level >= DiskLevel::Short);
         self.inner.storage.set_disk_is_low(level >= DiskLevel::Low);
+    }
+
+    /// The light publishers of all nodes.
+    #[must_use]
+    pub fn light_publishers(&self) -> &crate::LightPublishers {
+        self.inner.peers.detector().light_publishers()
     }
 
     /// Sets the cluster id. Nodes of another cluster with the same name are then refused.

@@ -79,6 +79,7 @@ mod watchdog;
 pub use admission::{Admission, AdmissionLimits, Overload, Permit};
 pub use cluster_time::ClusterTime;
 pub use detection::DetectionSettings;
+pub use detection::light::LightPublishers;
 pub use detection::space::DiskLevel;
 pub use env::{Accepted, BoxIo, DiskSpace, Env, Io, Listener};
 pub use group::{

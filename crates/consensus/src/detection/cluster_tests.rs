@@ -14,7 +14,7 @@ use quorate_storage::EntryId;
 use super::DetectionSettings;
 use crate::cluster_tests::{Cluster, NODES, TEST_TIMEOUT, contents, replica_of, wait_until_end};
 use crate::types::Vote;
-use crate::{GroupSpec, RaftGroup, codec};
+use crate::{DiskLevel, GroupSpec, RaftGroup, codec};
 
 impl Cluster {
     fn others(leader: u64) -> [u64; 2] {
@@ -251,4 +251,30 @@ async fn a_group_elects_a_leader_if_its_replicas_have_voted_before_it_is_initial
         voters.push(voter);
     }
     cluster.until("a voter leads", |_| voters.iter().any(|voter| voter.leadership().is_self)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_hears_of_a_followers_filling_disk_and_of_its_light_publishers() {
+    let cluster = Cluster::start().await;
+    let leader = cluster.leader().await;
+    let [follower, _] = Cluster::others(leader);
+    let detector = cluster.nodes[&leader].groups.peers().detector();
+    let groups = &cluster.nodes[&follower].groups;
+
+    groups.set_disk_level(DiskLevel::Short, 256 << 20, 0);
+    cluster.until("the room is known", |_| detector.throttle().room(follower) == Some(0)).await;
+    // The reply can't come before the time that the appends so far have been given.
+    let paid_at = detector.throttle().charge(&[follower], 1, 1 << 20);
+    cluster.publish_somewhere(&"x".repeat(64 << 10)).await;
+    assert!(tokio::time::Instant::now() >= paid_at);
+
+    groups.set_disk_level(DiskLevel::Low, 256 << 20, 0);
+    cluster.until("a low disk slows nobody down", |_| detector.throttle().is_idle()).await;
+
+    let is_heard = |_: &Cluster| {
+        groups.light_publishers().record(7);
+        detector.light_publishers().has_active(Some(8))
+    };
+    cluster.until("the light publisher is known", is_heard).await;
+    assert!(!detector.light_publishers().has_active(Some(7)));
 }

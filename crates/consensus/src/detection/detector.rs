@@ -14,8 +14,10 @@ use tokio::time::Instant;
 use super::DetectionSettings;
 use super::disk::{DiskHealth, Probe};
 use super::elections::Elections;
+use super::light::LightPublishers;
 use super::space::DiskLevel;
 use super::suspicions::{Nodes, PeerReport, Suspicions};
+use super::throttle::DiskThrottle;
 use crate::codec;
 use crate::group::RaftGroup;
 use crate::groups::{Inner, RaftGroups};
@@ -43,6 +45,8 @@ struct Shared {
     short_disks: RwLock<BTreeMap<u64, u64>>,
     /// Nodes that take dead letters although their disks may be nearly full, including this one.
     lenders: RwLock<Nodes>,
+    throttle: DiskThrottle,
+    light_publishers: LightPublishers,
     /// Whether this node is shutting down. Locked while a heartbeat is sent, so that a stale heartbeat can't follow the
     /// announcement.
     is_leaving: Mutex<bool>,
@@ -79,6 +83,8 @@ impl FailureDetector {
             disk_level: RwLock::default(),
             short_disks: RwLock::default(),
             lenders: RwLock::default(),
+            throttle: DiskThrottle::default(),
+            light_publishers: LightPublishers::default(),
             is_leaving: Mutex::new(false),
             unannounced: Mutex::default(),
         };
@@ -108,6 +114,14 @@ impl FailureDetector {
             Some(reserve) => short.insert(node, reserve),
             None => short.remove(&node),
         };
+    }
+
+    pub(crate) fn throttle(&self) -> &DiskThrottle {
+        &self.shared.throttle
+    }
+
+    pub(crate) fn light_publishers(&self) -> &LightPublishers {
+        &self.shared.light_publishers
     }
 
     pub(crate) fn disk_level(&self) -> DiskLevel {
@@ -175,6 +189,8 @@ impl FailureDetector {
     pub(crate) fn heartbeat(&self, node: u64, heartbeat: NodeHeartbeat) {
         let NodeHeartbeat { unheard, suspected, disk_is_low, is_leaving, opened_group_ids, .. } = heartbeat;
         self.set_space(node, heartbeat.short_disk_reserve, disk_is_low, heartbeat.lends_reserve);
+        self.throttle().set_room(node, heartbeat.disk_room_bytes);
+        heartbeat.light_publishers.iter().for_each(|id| self.light_publishers().heard(*id));
         let report = PeerReport { unheard: unheard.into_iter().collect(), suspected: suspected.into_iter().collect() };
         let mut inbox = self.inbox();
         match heartbeat.disk_latency_ms {
@@ -220,6 +236,8 @@ impl FailureDetector {
             disk_is_low: groups.peers().has_low_disk(),
             short_disk_reserve: self.short_disk_reserve(me),
             lends_reserve: self.lends_reserve(me),
+            disk_room_bytes: self.throttle().room(me),
+            light_publishers: self.light_publishers().take_unannounced(),
             clock_ms: groups.peers().env().own_clock_ms(),
             agreed_time_ms: groups.peers().env().agreed_time_ms().unwrap_or_default(),
             is_leaving: *is_leaving,

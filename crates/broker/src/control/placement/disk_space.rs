@@ -32,7 +32,7 @@ fn check(cluster: &Cluster, storage: &Storage, level: &mut DiskLevel) -> Next {
     space.free = space.free.saturating_sub(storage.memtable_bytes());
 
     let before = std::mem::replace(level, level.after(space));
-    cluster.router.groups().set_disk_level(*level, space.reserve());
+    cluster.router.groups().set_disk_level(*level, space.reserve(), room(space, 0));
 
     let free_mib = space.free >> 20;
     let reserve_mib = space.reserve() >> 20;
