@@ -33,6 +33,7 @@ struct Shared {
     /// Set by each publish, and cleared by the next worker that is charged. A publish thus needs neither a lock nor the
     /// clock.
     has_published: AtomicBool,
+    disk_is_short: AtomicBool,
     disk_is_low: AtomicBool,
     stagger: OnceLock<Stagger>,
     state: Mutex<State>,
@@ -85,6 +86,16 @@ impl BackgroundBudget {
     /// The node's offset in the cycles of background work; `None` while the storage doesn't belong to a running node.
     pub(crate) fn stagger(&self) -> Option<Stagger> {
         self.0.stagger.get().copied()
+    }
+
+    /// Sets whether the disk is short of space. While it is, space is freed without waiting for the node's turn, and
+    /// without pauses.
+    pub fn set_disk_is_short(&self, is_short: bool) {
+        self.0.disk_is_short.store(is_short, Ordering::Relaxed);
+    }
+
+    pub(crate) fn disk_is_short(&self) -> bool {
+        self.0.disk_is_short.load(Ordering::Relaxed) || self.0.disk_is_low.load(Ordering::Relaxed)
     }
 
     /// Sets whether the disk is nearly full. While it is, no background work pauses, because that work may free space.

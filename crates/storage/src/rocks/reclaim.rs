@@ -104,6 +104,10 @@ struct State {
 /// Number of newly sealed journal files at which a pass starts without delay and interrupts the moving of entries.
 const SEALED_FILES_MAX: u32 = 8;
 
+/// The longest time that a deletion waits while the disk is short. Publishers are slowed or refused then, so no sealed
+/// files would start a pass.
+const DELAY_ON_SHORT_DISK: Duration = Duration::from_millis(250);
+
 /// Hourly flushes and sweeps start early by a part of this time, which depends on the node's id. A *sweep* rewrites the
 /// files of a small node however little garbage they hold. The time is long enough to separate the nodes' flushes, and
 /// leaves half of the usual delay in which further deletions can join a sweep.
@@ -211,7 +215,8 @@ impl Shared {
                 return None;
             }
             let stagger = self.budget.stagger();
-            let left = state.since.map(|since| state.delay(since, self.delay, stagger).saturating_sub(since.elapsed()));
+            let delay = if self.budget.disk_is_short() { self.delay.min(DELAY_ON_SHORT_DISK) } else { self.delay };
+            let left = state.since.map(|since| state.delay(since, delay, stagger).saturating_sub(since.elapsed()));
             match left {
                 Some(Duration::ZERO) => break,
                 Some(left) => _ = self.changed.wait_for(&mut state, left),

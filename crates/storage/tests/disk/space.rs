@@ -101,6 +101,47 @@ async fn space_is_reclaimed_when_all_logs_are_purged_equally() {
     }
 }
 
+/// The keys of a few large entries share one block of a table, in which RocksDB's estimate of any range is zero.
+#[tokio::test]
+async fn the_space_of_a_few_large_entries_is_reclaimed_after_the_first_pass() {
+    let dir = dir_in_memory();
+    let options = RocksOptions { memory_bytes: 4 << 20, reclaim_delay: Duration::ZERO, ..RocksOptions::default() };
+    let storage = Storage::open_rocks(dir.path(), &options).unwrap();
+    let mut logs = Vec::new();
+    for replica in 1..=3 {
+        logs.push(RaftLog::open(&storage, ReplicaId::new(replica), TailCacheLimits { bytes: 0 }).await.unwrap());
+    }
+    for index in 0..17 {
+        for log in &logs {
+            let body = vec![7; 256 << 10].into();
+            log.append(vec![LogEntry { id: id(index), kind: EntryKind::Command, body }], Completion::None);
+        }
+        storage.commit(Vec::new()).await.unwrap();
+    }
+    logs[1].purge(id(15));
+    let logs = Logs { dir, storage, logs };
+    logs.shrink_below(10 << 20).await;
+    logs.close_after_reading([]).await;
+}
+
+#[tokio::test]
+async fn a_short_disk_frees_space_without_the_reclaim_delay() {
+    let dir = dir_in_memory();
+    let options = RocksOptions { memory_bytes: 4 << 20, reclaim_delay: Duration::MAX, ..RocksOptions::default() };
+    let storage = Storage::open_rocks(dir.path(), &options).unwrap();
+    storage.admit_level(JOURNAL);
+    storage.background_budget().set_disk_is_short(true);
+    let log = RaftLog::open(&storage, ReplicaId::new(1), TailCacheLimits { bytes: 0 }).await.unwrap();
+    for index in 0..ENTRIES {
+        log.append(vec![entry(&log, index)], Completion::None);
+        storage.commit(Vec::new()).await.unwrap();
+    }
+    log.purge(id(ENTRIES - 2));
+    let logs = Logs { dir, storage, logs: vec![log] };
+    logs.shrink_below(logs.written_bytes() / 2).await;
+    logs.close_after_reading([0]).await;
+}
+
 /// Most entries of every journal file stay live, so nothing would be freed at the normal garbage limit.
 #[tokio::test]
 async fn a_small_share_of_garbage_is_reclaimed_on_a_nearly_full_disk() {

@@ -54,7 +54,7 @@ pub(in crate::rocks) trait Collector {
     fn step(&self) -> Result<(), StorageError>;
 
     /// Whether space must be freed before more is used.
-    fn disk_is_low(&self) -> bool;
+    fn disk_is_short(&self) -> bool;
 
     /// Whether single entries may be read with direct I/O. That takes longer than a read through the page cache, but
     /// reads fewer bytes.
@@ -83,8 +83,8 @@ pub(in crate::rocks) fn collect(
             return delete(db, files, &emptied, collector).map(|()| false);
         }
         // Each deletion needs a flush, so several files are deleted together. The files emptied so far are deleted once
-        // a file's worth of entries has moved, or before the first move if the disk is nearly full.
-        if usage.live > 0 && ((moved == 0 && collector.disk_is_low()) || moved + usage.live > files.file_bytes) {
+        // a file's worth of entries has moved, or before the first move if the disk is short.
+        if usage.live > 0 && ((moved == 0 && collector.disk_is_short()) || moved + usage.live > files.file_bytes) {
             delete(db, files, &std::mem::take(&mut emptied), collector)?;
             moved = 0;
         }

@@ -23,8 +23,11 @@ const GARBAGE_SHARE_MAX: f64 = 1.0 / 3.0;
 const GARBAGE_SHARE_ON_LOW_DISK: f64 = 1.0 / 50.0;
 /// How often to check whether enough payloads have been moved.
 pub(super) const POLL_EVERY: Duration = Duration::from_millis(50);
-/// If RocksDB runs no compaction for this long, it has nothing more to move.
-const IDLE_MAX: Duration = Duration::from_secs(1);
+/// If this many checks in a row find no compaction, RocksDB has nothing more to move.
+const IDLE_POLLS_MAX: u32 = 20;
+/// RocksDB estimates the size of a range in whole blocks of 4 KiB, so with fewer bytes of keys than this, it may report
+/// nothing for ranges that hold most entries.
+const ESTIMATED_KEY_BYTES_MIN: u64 = 64 << 10;
 
 /// The pause after choosing journal files, as a multiple of the time that took. Choosing reads one row per file; the
 /// pause limits its cost to 2 % of a core.
@@ -53,19 +56,20 @@ impl Collector for Pass<'_> {
     fn step(&self) -> Result<(), StorageError> {
         // The pauses shrink while new files are sealed, so a faster load gets a faster collection.
         let sealed = || f64::from(self.shared.lock().sealed_files) / f64::from(SEALED_FILES_MAX);
-        match self.pacer.end_slice(|| Urgency(if self.is_behind.get() { 1.0 } else { sealed() })) {
+        let urgency = || Urgency(if self.is_behind.get() || self.disk_is_short() { 1.0 } else { sealed() });
+        match self.pacer.end_slice(urgency) {
             Some(pause) => self.rest(pause),
             None if self.shared.is_closing() => Err(StorageError::Closed),
             None => Ok(()),
         }
     }
 
-    fn disk_is_low(&self) -> bool {
-        self.shared.lock().disk_is_low
+    fn disk_is_short(&self) -> bool {
+        self.shared.budget.disk_is_short()
     }
 
     fn may_read_directly(&self) -> bool {
-        self.shared.has_direct_io && !self.is_behind.get() && !self.disk_is_low()
+        self.shared.has_direct_io && !self.is_behind.get() && !self.disk_is_short()
     }
 }
 
@@ -115,7 +119,8 @@ impl<'a> Pass<'a> {
         let Self { db, files, shared, .. } = *self;
         let unfinished = shared.lock().unfinished;
         let follows_deletion = self.task.follows_deletion || unfinished.is_some_and(|it| it.follows_deletion);
-        let goal = match self.disk_is_low() {
+        let disk_is_low = shared.lock().disk_is_low;
+        let goal = match disk_is_low {
             true => Goal { garbage_share_max: GARBAGE_SHARE_ON_LOW_DISK, is_for_each_file: false, sweep_bytes },
             false => Goal { garbage_share_max: GARBAGE_SHARE_MAX, is_for_each_file: follows_deletion, sweep_bytes },
         };
@@ -142,7 +147,10 @@ impl<'a> Pass<'a> {
         let log = Families::of(self.db)?.get(Table::Log);
         let key_bytes = self.log_property("rocksdb.total-sst-files-size");
         let ranges: Vec<_> = self.task.trimmed.values().map(|it| rocksdb::Range::new(&it.start, &it.end)).collect();
-        let trimmed_key_bytes: u64 = self.db.get_approximate_sizes_cf(log, &ranges).into_iter().sum();
+        let trimmed_key_bytes: u64 = match key_bytes < ESTIMATED_KEY_BYTES_MIN && !ranges.is_empty() {
+            true => key_bytes,
+            false => self.db.get_approximate_sizes_cf(log, &ranges).into_iter().sum(),
+        };
         let blob_bytes = self.log_property("rocksdb.live-blob-file-size");
         let share = trimmed_key_bytes as f64 / (key_bytes as f64).max(1.0);
         // Small entries are stored with their keys, so deleted key bytes count as freed too.
@@ -204,12 +212,11 @@ fn move_payloads(db: &DB, enough: impl Fn() -> bool) -> Result<(), StorageError>
         jobs.into_iter().any(|name| db.property_int_value_cf(log, name).ok().flatten().unwrap_or(0) > 0)
     };
     // RocksDB schedules these compactions itself, and has no call to wait for only them. It also looks idle before the
-    // first and between two of them, so the loop ends only after a longer idle time.
-    let mut busy_at = Instant::now();
-    while !enough() && busy_at.elapsed() < IDLE_MAX {
-        if busy() {
-            busy_at = Instant::now();
-        }
+    // first and between two of them, so the loop ends only after a longer idle time. That time is counted in checks,
+    // because `enough` may itself take seconds.
+    let mut idle_polls = 0;
+    while !enough() && idle_polls < IDLE_POLLS_MAX {
+        idle_polls = if busy() { 0 } else { idle_polls + 1 };
         thread::sleep(POLL_EVERY);
     }
     db.set_options_cf(log, &[("enable_blob_garbage_collection", "false")])?;
