@@ -112,7 +112,8 @@ class Host:
             target = root / path[1:]
             (target.mkdir if source.is_dir() else target.touch)(exist_ok=True)
             steps += [["mount", "--bind", source, target], ["mount", "-o", "remount,bind,rw", target]]
-        variables = map("=".join, self.env.items())
+        # The small reserve lets the tests run on a nearly full disk.
+        variables = map("=".join, (self.env | {"QUORATE_STORAGE_MAX_RESERVE_BYTES": "256MiB"}).items())
         steps.append(["exec", "chroot", "--userspec", self.image.config["User"], root, "env", "-i", *variables, *command])
         # `ip netns exec` gives the command a mount namespace of its own.
         return ["ip", "netns", "exec", self.namespace, "sh", "-ec", "\n".join(shlex.join(map(str, it)) for it in steps)]

@@ -27,7 +27,7 @@ def test_without_arguments_it_is_a_secured_cluster_of_one(image, network):
     eventually(lambda: broker.run("test", "-s", "/data/node/ca.pem"))
     publish_and_read(broker, "127.0.0.1", "localhost", broker.data / "node/ca.pem", broker.data / "node/admin.key")
     report = broker.run(*image.config["Entrypoint"], "server", "check", *image.config["Cmd"][1:], "--set=node.data_dir=/data/other")
-    assert 'kafka.initial_rebalance_delay_ms = "0' in report and 'storage.max_reserve_bytes = "256MiB"' in report
+    assert 'kafka.initial_rebalance_delay_ms = "0' in report and 'storage.max_reserve_bytes = "256MiB"   # flag' in report
     with pytest.raises(AssertionError, match="TLS_REQUIRED"):
         network.host("client").run("curl", "--fail-with-body", "broker:50051/v1/topics")
 
