@@ -5,7 +5,7 @@ use cel::parser::Expression;
 
 use super::error::{FilterError, Position, Problem};
 use super::loops::{NESTED_LOOPS_MAX, predicate_of};
-use super::message::{ATTRIBUTES, JSON, VARIABLES};
+use super::message::{ATTRIBUTES, VARIABLES};
 use super::pubsub::SOURCE_PREFIX;
 use super::times;
 use crate::FILTER_NESTING_MAX;
@@ -59,10 +59,9 @@ pub(crate) const FUNCTIONS: &[&str] = &[
     "getMilliseconds",
 ];
 
-/// The parts of a message that an expression refers to: the attributes that it names, and `json`.
+/// The attributes and time zones that an expression names.
 pub(crate) struct References {
     pub(crate) attributes: Vec<String>,
-    pub(crate) reads_json: bool,
     /// The first constant time zone that doesn't exist.
     pub(crate) unknown_zone: Option<String>,
 }
@@ -70,7 +69,6 @@ pub(crate) struct References {
 /// Checks a whole expression.
 pub(crate) fn expression(root: &Expression, source: &SourceInfo) -> Result<References, FilterError> {
     let mut attributes = Vec::new();
-    let mut reads_json = false;
     let mut unknown_zone = None;
     // The walk uses its own stack instead of recursion, because the parser doesn't limit the depth of a chain such as
     // `1 + 1 + 1`, which could overflow the thread's stack.
@@ -82,7 +80,6 @@ pub(crate) fn expression(root: &Expression, source: &SourceInfo) -> Result<Refer
             return Err(FilterError { position: position(node.id, source), ..problem.into() });
         }
         attributes.extend(attribute_of(&node.expr).map(str::to_owned));
-        reads_json |= matches!(&node.expr, Expr::Ident(name) if name == JSON);
         unknown_zone = unknown_zone.or_else(|| times::unknown_zone(&node.expr).map(str::to_owned));
         if let Expr::Comprehension(expansion) = &node.expr {
             let inner = [in_scope.as_slice(), &[expansion.iter_var.as_str()]].concat();
@@ -91,7 +88,7 @@ pub(crate) fn expression(root: &Expression, source: &SourceInfo) -> Result<Refer
         }
         rest.extend(children(&node.expr).into_iter().rev().map(|part| (part, depth + 1, in_scope.clone())));
     }
-    Ok(References { attributes, reads_json, unknown_zone })
+    Ok(References { attributes, unknown_zone })
 }
 
 /// Whether an expression without loops names an attribute that Pub/Sub gives to dead letters.

@@ -10,6 +10,9 @@ mod cost;
 #[cfg(test)]
 mod cost_tests;
 mod error;
+mod fields;
+#[cfg(test)]
+mod fields_tests;
 mod json;
 #[cfg(test)]
 mod language_tests;
@@ -43,15 +46,14 @@ const FILTER_JSON_BYTES_MAX: usize = 1 << 20;
 pub struct Filter {
     text: String,
     program: Program,
-    reads_json: bool,
 }
 
 impl Filter {
     /// Compiles a stored filter. Rejects syntax and type errors, but not a high cost: earlier versions stored filters
     /// of any cost, and these must load. Such a filter fails for each message for which it exceeds the cost limit.
     pub fn compile(text: &str) -> Result<Self, FilterError> {
-        let (program, check::References { attributes, reads_json, .. }) = Program::parse(text, Cost::of_filter)?;
-        let filter = Self { text: text.to_owned(), program, reads_json };
+        let (program, check::References { attributes, .. }) = Program::parse(text, Cost::of_filter)?;
+        let filter = Self { text: text.to_owned(), program };
         filter.check_types(&Message::sample(&Default::default()))?;
         filter.check_types(&Message::sample(&message::record_with(attributes)))?;
         Ok(filter)
@@ -70,7 +72,7 @@ impl Filter {
 
     /// Whether the filter parses the data of messages, which is its most expensive step.
     pub fn reads_json(&self) -> bool {
-        self.reads_json
+        !self.program.fields.is_empty()
     }
 
     /// Compiles the optional filter of a request. An empty text means no filter.

@@ -1,8 +1,8 @@
 //! The variables that a message provides to expressions, and the cost charged to it.
 
 use std::collections::HashMap;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use cel::common::types::{CelInt, CelMap, CelMapKey, CelString, CelTimestamp};
 use cel::common::value::{CowVal, Val};
@@ -11,6 +11,7 @@ use chrono::{DateTime, Utc};
 use quorate_model::{Offset, PartitionId, Record, TopicId};
 
 use super::cost::{JSON_BYTE_COST, MESSAGE_COST_MAX};
+use super::fields::Fields;
 use super::{json, pubsub};
 use crate::FilterFailure;
 
@@ -33,8 +34,13 @@ pub struct Message<'a> {
     /// The attributes, plus those that Pub/Sub adds to a dead letter. The map is built on first use, and only for an
     /// expression that names one of the added attributes.
     attributes_with_pubsub_source: OnceLock<CelMap<'a>>,
-    /// The value of the variable `json`, parsed on first use.
+    /// The parts of the data that the first expression reads.
+    fields: OnceLock<Arc<Fields>>,
+    /// The value of the variable `json` with only `fields`, parsed on first use.
     json: OnceLock<Result<Box<dyn Val>, FilterFailure>>,
+    /// Whether a later expression reads other fields. `whole_json` then takes the place of `json`.
+    needs_whole_json: AtomicBool,
+    whole_json: OnceLock<Result<Box<dyn Val>, FilterFailure>>,
     /// The cost charged so far. It is atomic only because the evaluator requires `Sync`; one thread uses it at a time.
     charged: AtomicUsize,
 }
@@ -49,7 +55,10 @@ impl<'a> Message<'a> {
             record,
             attributes: OnceLock::new(),
             attributes_with_pubsub_source: OnceLock::new(),
+            fields: OnceLock::new(),
             json: OnceLock::new(),
+            needs_whole_json: AtomicBool::new(false),
+            whole_json: OnceLock::new(),
             charged: AtomicUsize::new(0),
         }
     }
@@ -62,7 +71,7 @@ impl<'a> Message<'a> {
     /// The work done so far, in units of a few nanoseconds. A loop over messages can use it to decide when to yield.
     pub fn cost(&self) -> usize {
         // Parsing doesn't count towards the cost limit, because the size of the data already limits it.
-        let parsed_bytes = self.json.get().map_or(0, |_| self.record.data.len());
+        let parsed_bytes = self.json.get().or(self.whole_json.get()).map_or(0, |_| self.record.data.len());
         self.charged.load(Ordering::Relaxed).saturating_add(parsed_bytes * JSON_BYTE_COST)
     }
 
@@ -81,8 +90,19 @@ impl<'a> Message<'a> {
         &self.record.attributes
     }
 
+    /// Makes sure that `json` has these fields from now on.
+    pub(crate) fn require(&self, fields: &Arc<Fields>) {
+        if !fields.is_empty() && !Arc::ptr_eq(self.fields.get_or_init(|| Arc::clone(fields)), fields) {
+            self.needs_whole_json.store(true, Ordering::Relaxed);
+        }
+    }
+
     pub(crate) fn json(&self) -> Result<&dyn Val, &FilterFailure> {
-        self.json.get_or_init(|| json::read(&self.record.data)).as_deref()
+        let data = &self.record.data;
+        match self.fields.get().filter(|_| !self.needs_whole_json.load(Ordering::Relaxed)) {
+            Some(fields) => self.json.get_or_init(|| json::read(data, fields)).as_deref(),
+            None => self.whole_json.get_or_init(|| json::read(data, &Fields::Whole)).as_deref(),
+        }
     }
 
     fn attributes(&self) -> &CelMap<'a> {

@@ -17,6 +17,7 @@ use quorate_model::limits::FILTER_BYTES_MAX;
 use super::check::{self, References};
 use super::cost::{Cost, ESTIMATE_MAX};
 use super::error::{FilterError, FilterFailure, Problem};
+use super::fields::Fields;
 use super::loops::{self, LOOP_PREFIX, Loop, NESTED_LOOPS_MAX, Scope};
 use super::message::{ATTRIBUTES, JSON, Message};
 use super::{numbers, times};
@@ -43,6 +44,8 @@ pub(crate) struct Program {
     loops: Vec<Loop>,
     /// Whether the expression names an attribute that Pub/Sub gives to dead letters.
     names_pubsub_source: bool,
+    /// The parts of the JSON data that the expression and its loops read. Empty in the programs of a loop.
+    pub(crate) fields: Arc<Fields>,
     unknown_zone: Option<String>,
 }
 
@@ -72,8 +75,9 @@ impl Program {
         let (expression, source) =
             parsed.map_err(|_| Problem::Unreadable)?.map_err(|errors| FilterError::syntax(&errors))?;
         let references = check::expression(&expression, &source)?;
+        let fields = Arc::new(Fields::of(&expression));
         let (program, _) = Self::build(expression, &[JSON.to_owned()], analyse);
-        Ok((Self { unknown_zone: references.unknown_zone.clone(), ..program }, references))
+        Ok((Self { fields, unknown_zone: references.unknown_zone.clone(), ..program }, references))
     }
 
     /// Prepares a checked expression for evaluation. Also returns whether its value may be JSON data.
@@ -88,7 +92,7 @@ impl Program {
         let names_pubsub_source = check::names_pubsub_source(&expression);
         let is_json = numbers::rewrite(&mut expression, json_variables);
         times::rewrite(&mut expression);
-        (Self { expression, cost, loops, names_pubsub_source, unknown_zone: None }, is_json)
+        (Self { expression, cost, loops, names_pubsub_source, fields: Arc::default(), unknown_zone: None }, is_json)
     }
 
     /// The cost for the worst possible message, with one iteration of each loop.
@@ -111,6 +115,7 @@ impl Program {
         message: &Message<'_>,
         convert: impl FnOnce(&dyn Val) -> Result<T, FilterFailure>,
     ) -> Result<T, FilterFailure> {
+        message.require(&self.fields);
         let result = catch_unwind(AssertUnwindSafe(|| self.run(message, None, convert)));
         // The cost limit is checked again here, because `||`, `&&` and loops can hide the error of an operand that
         // exceeded it.

@@ -1,9 +1,12 @@
 //! Expressions that compute a field of a routed message.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use cel::Value;
 
 use super::cost::Cost;
+use super::fields::Fields;
 use super::numbers::whole;
 use super::program::Program;
 use super::{FilterError, FilterFailure, Message, json};
@@ -23,6 +26,17 @@ impl Template {
     pub fn compile_new(text: &str) -> Result<Self, FilterError> {
         let template = Self::compile(text)?;
         template.0.check_new().map(|()| template)
+    }
+
+    /// Lets templates that are applied to the same [`Message`] share one pass over its data, for the fields that any of
+    /// them reads. Otherwise the second one builds all values of the data.
+    pub fn share_parsing<'a>(templates: impl IntoIterator<Item = &'a mut Self>) {
+        let templates = Vec::from_iter(templates);
+        let fields = templates.iter().map(|template| Fields::clone(&template.0.fields));
+        let all = Arc::new(fields.fold(Fields::default(), Fields::union));
+        for template in templates {
+            template.0.fields = Arc::clone(&all);
+        }
     }
 
     /// Evaluates the template. A string or bytes are returned unchanged, any other value as JSON.

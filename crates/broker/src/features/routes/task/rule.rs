@@ -109,7 +109,7 @@ impl Rule {
     pub(crate) fn of(route: &Route) -> Result<Self, FilterError> {
         let optional = |text: &str| (!text.is_empty()).then(|| Template::compile(text)).transpose();
         let set = route.set.iter().map(|(name, text)| Ok((name.clone(), Template::compile(text)?)));
-        Ok(Self {
+        let mut rule = Self {
             to: route.to.clone(),
             strategy: route.strategy,
             set: set.collect::<Result<_, FilterError>>()?,
@@ -120,7 +120,10 @@ impl Rule {
             cost: AtomicUsize::new(0),
             blocked: BTreeSet::new(),
             unhealthy: BTreeSet::new(),
-        })
+        };
+        let attributes = rule.set.iter_mut().map(|(_, template)| template);
+        Template::share_parsing(attributes.chain(&mut rule.ordering_key).chain(&mut rule.data));
+        Ok(rule)
     }
 
     /// The route's destination topics.
