@@ -116,7 +116,7 @@ impl Failover {
             client.subscriptions().create(SubscriptionSpec::named(name, TOPIC)).await?;
         }
         let subscriber = cluster.client()?.subscriber(DIRECT_SUBSCRIPTION).build().await?;
-        let _subscriber = spawn_consumer(consumers::subscribe(subscriber, direct));
+        let mut subscriber = spawn_consumer(consumers::subscribe(subscriber, direct));
         let publishers = Publishers::start(&client, TOPIC, self.partitions, self.rate, acks).await?;
         let mut run = Run { options: self, cluster, client, clients, forwarded: JoinSet::new() };
         let mut events = Vec::new();
@@ -130,6 +130,9 @@ impl Failover {
             run.restart(turn, &mut events).await?;
         }
         let errors = publishers.stop().await;
+        // The consumers must end before the cluster does, or they report its end as a failure.
+        subscriber.shutdown().await;
+        run.forwarded.shutdown().await;
 
         if self.json {
             events.iter().for_each(|event| println!("{}", event.json()));

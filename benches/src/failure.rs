@@ -1,11 +1,11 @@
 //! The error type of all measurements.
 
-use quorate_client::ClientError;
+use quorate_client::{ClientError, PublishError};
 use std::fmt;
 use std::io;
 
 /// A message that explains why a measurement failed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Failure(String);
 
 impl Failure {
@@ -31,6 +31,12 @@ impl From<io::Error> for Failure {
 
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Failure {
+        Failure(error.to_string())
+    }
+}
+
+impl From<PublishError> for Failure {
+    fn from(error: PublishError) -> Failure {
         Failure(error.to_string())
     }
 }

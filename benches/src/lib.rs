@@ -22,6 +22,7 @@
 //! - [`steady`]: latency, processor time and memory at a fixed rate
 //! - [`streams`]: loading a stream among millions of events, and the cost of an expected version
 //! - [`subscriptions`]: the cost of many filtered subscriptions, and the memory of idle ones and of past producers
+//! - [`survey`]: each feature through each interface, beside the plain path or one of the [`peers`]
 //! - [`sweep`]: throughput and latency as one parameter grows, with plots
 //! - [`tier`]: cold reads from MinIO at a distance, their memory, and the bytes of a replica's move
 //! - [`training`]: the load for a profile-guided build
@@ -48,6 +49,7 @@ pub mod machine;
 pub mod memory;
 pub mod neighbours;
 pub mod pauses;
+pub mod peers;
 mod plot;
 pub mod processes;
 pub mod removal;
@@ -57,6 +59,7 @@ pub mod steady;
 pub mod steal;
 pub mod streams;
 pub mod subscriptions;
+pub mod survey;
 pub mod sweep;
 pub mod tier;
 pub mod training;

@@ -26,6 +26,7 @@ use payload::Payload;
 use quorate::Quorate;
 use quorate_benches::failure::Failure;
 use quorate_benches::machine;
+use quorate_benches::peers::rabbitmq_script;
 use rabbitmq::RabbitMq;
 use report::Results;
 use std::path::{Path, PathBuf};
@@ -305,7 +306,7 @@ impl Arguments {
             Peer::Nats if self.nats.is_some() => running("as it is configured".to_owned()),
             Peer::Nats | Peer::NatsFsync => Nats::about(&self.nats_server, peer == Peer::NatsFsync),
             Peer::Rabbitmq if self.rabbitmq.is_some() => running(RabbitMq::durability()),
-            Peer::Rabbitmq => RabbitMq::script(self.rabbitmq_server.as_deref()).as_deref().map(RabbitMq::about),
+            Peer::Rabbitmq => rabbitmq_script(self.rabbitmq_server.as_deref()).as_deref().map(RabbitMq::about),
             Peer::Kafka | Peer::KafkaFsync => match &self.kafka {
                 Some(_) => running(Kafka::durability(peer == Peer::KafkaFsync)),
                 None => self.kafka_home.as_deref().and_then(|home| Kafka::about(home, peer == Peer::KafkaFsync)),
@@ -325,7 +326,7 @@ impl Arguments {
             Peer::Rabbitmq => Running::RabbitMq(match &self.rabbitmq {
                 Some(uris) => RabbitMq::at(uris),
                 None => {
-                    let script = RabbitMq::script(self.rabbitmq_server.as_deref());
+                    let script = rabbitmq_script(self.rabbitmq_server.as_deref());
                     RabbitMq::start(&script.ok_or_else(missing)?).await?
                 }
             }),

@@ -10,7 +10,8 @@ use async_nats::jetstream::stream::{Config, StorageType};
 use futures::FutureExt;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use quorate_benches::failure::Failure;
-use quorate_benches::processes::{Processes, first_line_of, free_ports};
+use quorate_benches::peers::{PeerCluster, start_nats};
+use quorate_benches::processes::{Processes, first_line_of};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -45,27 +46,7 @@ impl Nats {
     }
 
     pub(crate) async fn start(binary: &str, fsync: bool) -> Result<Nats, Failure> {
-        let mut processes = Processes::new()?;
-        // Known since NATS 2.10; older versions refuse to start with it.
-        let sync = if fsync { ", sync_interval: always" } else { "" };
-        let ports: [u16; 6] = free_ports()?;
-        let (client_ports, cluster_ports) = ports.split_at(3);
-        let routes: Vec<String> = cluster_ports.iter().map(|port| format!("nats://127.0.0.1:{port}")).collect();
-        for (node, (client, cluster)) in (1..).zip(client_ports.iter().zip(cluster_ports)) {
-            let store = processes.directory().join(format!("store-{node}"));
-            let text = format!(
-                "server_name: n{node}\nlisten: 127.0.0.1:{client}\njetstream {{ store_dir: \"{}\"{sync} }}\n\
-                 cluster {{ name: bench, listen: 127.0.0.1:{cluster}, routes: [{}] }}\n",
-                store.display(),
-                routes.join(", ")
-            );
-            let config = processes.write(&format!("n{node}.conf"), &text)?;
-            processes.start(&format!("n{node}"), Command::new(binary).arg("-c").arg(config))?;
-        }
-        for (node, port) in (1..).zip(client_ports) {
-            processes.wait_for_port(&format!("n{node}"), *port).await?;
-        }
-        let servers = client_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let PeerCluster { servers, processes } = start_nats(binary, fsync).await?;
         Ok(Nats { servers, processes: Some(processes) })
     }
 

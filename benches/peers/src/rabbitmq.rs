@@ -6,13 +6,9 @@ use lapin::options::{BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOpti
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Confirmation, Connection, ConnectionProperties};
 use quorate_benches::failure::Failure;
-use quorate_benches::processes::{Processes, free_ports};
-use std::path::Path;
-use std::process::Command;
+use quorate_benches::peers::{PeerCluster, start_rabbitmq};
+use quorate_benches::processes::Processes;
 use std::sync::Arc;
-
-/// Debian's server script. The one in PATH would run it as another user.
-const DEBIAN: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 
 /// The AMQP delivery mode for messages that are stored on disk.
 const PERSISTENT: u8 = 2;
@@ -23,17 +19,6 @@ pub(crate) struct RabbitMq {
 }
 
 impl RabbitMq {
-    /// Returns the server script: `asked` if it exists, or else the installed one.
-    pub(crate) fn script(asked: Option<&str>) -> Option<String> {
-        let on_path = || {
-            let directories = std::env::var_os("PATH")?;
-            let found = std::env::split_paths(&directories).map(|directory| directory.join("rabbitmq-server"));
-            found.into_iter().find(|path| path.exists()).map(|path| path.display().to_string())
-        };
-        let debian = || Path::new(DEBIAN).exists().then(|| DEBIAN.to_owned());
-        asked.map(str::to_owned).filter(|path| Path::new(path).exists()).or_else(debian).or_else(on_path)
-    }
-
     /// Version and durability. The version is in the name of the broker's own plugin directory: asking the broker's
     /// tools would leave an Erlang name server behind.
     pub(crate) fn about(script: &str) -> [String; 2] {
@@ -54,50 +39,8 @@ impl RabbitMq {
     }
 
     pub(crate) async fn start(script: &str) -> Result<RabbitMq, Failure> {
-        let mut processes = Processes::new()?;
-        let ports: [u16; 7] = free_ports()?;
-        let epmd = ports[6];
-        let ports = &ports[..6];
-        let (client_ports, peer_ports) = ports.split_at(3);
-
-        // Runs Erlang's port mapper, epmd, as a child process. The epmd that Erlang starts by itself would outlive the
-        // benchmark.
-        let mut names = Command::new("epmd");
-        names.args(["-port", &epmd.to_string(), "-address", "127.0.0.1"]);
-        processes.start("epmd", &mut names)?;
-        processes.wait_for_port("epmd", epmd).await?;
-
-        for (node, (client, peer)) in (1..).zip(client_ports.iter().zip(peer_ports)) {
-            let name = format!("rabbit{node}");
-            let home = processes.directory().join(&name);
-            std::fs::create_dir_all(&home)?;
-            std::fs::write(home.join(".erlang.cookie"), "quoratebench")?;
-            let secret = std::os::unix::fs::PermissionsExt::from_mode(0o400);
-            std::fs::set_permissions(home.join(".erlang.cookie"), secret)?;
-
-            let mut text = format!(
-                "listeners.tcp.1 = 127.0.0.1:{client}\ncluster_name = bench\n\
-                 cluster_formation.peer_discovery_backend = classic_config\n"
-            );
-            for other in 1..=3 {
-                text.push_str(&format!("cluster_formation.classic_config.nodes.{other} = rabbit{other}@localhost\n"));
-            }
-            let config = processes.write(&format!("{name}.conf"), &text)?;
-            let plugins = processes.write("plugins", "[].\n")?;
-
-            let mut command = Command::new(script);
-            command.env("HOME", &home).env("RABBITMQ_NODENAME", format!("{name}@localhost"));
-            command.env("RABBITMQ_CONFIG_FILE", config).env("RABBITMQ_ENABLED_PLUGINS_FILE", plugins);
-            command.env("RABBITMQ_MNESIA_BASE", home.join("data")).env("RABBITMQ_LOG_BASE", home.join("log"));
-            command.env("RABBITMQ_DIST_PORT", peer.to_string()).env("ERL_EPMD_PORT", epmd.to_string());
-            command.env("ERL_EPMD_ADDRESS", "127.0.0.1");
-            processes.start(&name, &mut command)?;
-            // Nodes start in sequence: the first one creates the cluster, and the others join it.
-            processes.wait_for_port(&name, *client).await?;
-        }
-
-        let uris = client_ports.iter().map(|port| format!("amqp://127.0.0.1:{port}/%2f")).collect();
-        Ok(RabbitMq { uris, processes: Some(processes) })
+        let PeerCluster { servers, processes } = start_rabbitmq(script).await?;
+        Ok(RabbitMq { uris: servers, processes: Some(processes) })
     }
 
     pub(crate) async fn lanes(&self, name: &str, workload: &Workload) -> Result<Vec<Publish>, Failure> {

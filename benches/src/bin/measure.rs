@@ -17,6 +17,7 @@ use quorate_benches::stalls::Stalls;
 use quorate_benches::steady::Steady;
 use quorate_benches::streams::Streams;
 use quorate_benches::subscriptions::Subscriptions;
+use quorate_benches::survey::Survey;
 use quorate_benches::sweep::Sweep;
 use quorate_benches::tier::Tier;
 use std::path::PathBuf;
@@ -65,6 +66,11 @@ enum Measurement {
     Streams(Streams),
     /// The cost of many filtered subscriptions, and the memory of idle ones and of past producers
     Subscriptions(Subscriptions),
+    /// Each feature through each interface, beside a peer or the plain path
+    Survey(Survey),
+    /// One load of the survey with the Rust SDK
+    #[command(hide = true)]
+    SurveyDriver { arguments: Vec<String> },
     /// Throughput and latency against partitions, message size, messages in flight, and backlog
     Sweep(Sweep),
     /// Cold reads from MinIO at a distance, their memory, and the bytes of a replica's move
@@ -114,6 +120,8 @@ async fn run(arguments: &Arguments) -> Result<(), Failure> {
         Measurement::Steady(steady) => steady.run(&arguments.quorate).await,
         Measurement::Streams(streams) => streams.run(&arguments.quorate).await,
         Measurement::Tier(tier) => tier.run(&arguments.quorate).await,
+        Measurement::Survey(survey) => survey.run(&arguments.quorate).await,
+        Measurement::SurveyDriver { arguments } => quorate_benches::survey::rust_sdk::drive(arguments).await,
         Measurement::Sweep(sweep) => sweep.run(&arguments.quorate).await,
     }
 }

@@ -4,7 +4,7 @@ use crate::steps::{Done, Failure, Steps, run};
 use crate::tasks::BUILD_ADVICE;
 use crate::versions::{self, RELEASED};
 use crate::workspace::Workspace;
-use crate::{kafka, rocksdb};
+use crate::{kafka, rocksdb, setup, tools};
 use clap::{Args, Subcommand};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -28,6 +28,8 @@ pub(crate) struct Bench {
 enum Measurement {
     /// Run the same load on NATS JetStream, RabbitMQ and Kafka, if they are installed
     Peers(Rest),
+    /// Each feature through each interface, beside a peer or the plain path; needs go and python3
+    Survey(Rest),
     /// Throughput and latency against partitions, message size, messages in flight, backlog; with plots
     Sweep(Rest),
     /// Compare an older version with this one, or an open cluster with a closed one
@@ -106,6 +108,7 @@ impl Measurement {
             Self::Pubsub(rest) => ("measure-pubsub", None, &rest.arguments),
             Self::Compare(compare) => ("measure", Some("compare"), &compare.arguments),
             Self::Kafka(tools) => ("measure", Some("kafka"), &tools.arguments),
+            Self::Survey(rest) => ("measure", Some("survey"), &rest.arguments),
             Self::Sweep(rest) => ("measure", Some("sweep"), &rest.arguments),
             Self::Failover(rest) => ("measure", Some("failover"), &rest.arguments),
             Self::Availability(rest) => ("measure", Some("availability"), &rest.arguments),
@@ -123,6 +126,17 @@ impl Measurement {
             Self::Memory(rest) => ("measure", Some("memory"), &rest.arguments),
         }
     }
+}
+
+/// Provides the peers that can be installed without starting a service, and a Python with the optimised SDK.
+fn prepare_survey(workspace: &Workspace, arguments: &[String]) -> Result<Done, Failure> {
+    setup::try_install(workspace, &[tools::NATS, tools::ETCD])?;
+    tools::with(workspace, &[tools::MAVEN], || kafka::download(workspace))?;
+    if arguments.iter().any(|argument| argument.starts_with("--python") || argument == "--help") {
+        return Ok(Done::Passed);
+    }
+    let mut install = workspace.command(workspace.root.join("benches/survey/install_python.sh"));
+    run(install.env("CARGO_TARGET_DIR", &workspace.target), "Read the first failure above, or pass --python FILE.")
 }
 
 impl Bench {
@@ -151,8 +165,9 @@ impl Bench {
         let mut quorate = workspace.built(profile, "quorate");
         if let Measurement::Kafka(tools) = &self.measurement {
             quorate = tools.quorate.clone().unwrap_or(quorate);
-            command.env("KAFKA_HOME", kafka::home(&workspace));
         }
+        command.env("KAFKA_HOME", kafka::home(&workspace));
+        command.env("SURVEY_PYTHON", workspace.target.join("sdks/python/survey/bin/python"));
         command.arg("--quorate").arg(quorate);
         command.args(name).args(sides).args(rest).current_dir(&workspace.root);
         steps.run(name.unwrap_or(program), || {
@@ -180,6 +195,7 @@ impl Bench {
                 build(&["--workspace", "--bin", "measure"])?;
                 kafka::download(workspace)
             }
+            Measurement::Survey(ref rest) => prepare_survey(workspace, &rest.arguments),
             Measurement::Pubsub(_) => {
                 let mut go = workspace.command("go");
                 go.args(["build", "-o"]).arg(workspace.built(profile, "measure-pubsub")).arg("./bench");

@@ -29,7 +29,9 @@ pub(crate) fn all(arguments: &[String]) -> Result<(), Failure> {
             let module = workspace.root.join(DIRECTORY).join(module);
             run(workspace.command("go").args(["vet", "./..."]).current_dir(module), advice)
         };
-        vet("go").and_then(|_| vet("gocloud")).and_then(|_| vet("kafka-programs/go"))
+        ["go", "gocloud", "kafka-programs/go", "../../benches/survey/go"]
+            .into_iter()
+            .try_fold(Done::Passed, |_, module| vet(module))
     });
     steps.run("tests", || run(pytest(&workspace).args(arguments), advice))?;
     steps.finish("clients", "")

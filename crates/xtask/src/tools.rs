@@ -89,6 +89,10 @@ pub(crate) const TOXIPROXY: Tool = Tool {
     ..program("toxiproxy-server", "")
 };
 
+pub(crate) const NATS: Tool =
+    Tool { source: Source::Go("github.com/nats-io/nats-server/v2@v2.15.3"), ..program("nats-server", "") };
+pub(crate) const ETCD: Tool = Tool { source: Source::Unpacked("etcd-server"), ..program("etcd", "") };
+
 pub(crate) const IP: Tool = program("ip", "iproute2");
 
 /// These change networks, disks, clocks and system calls. A chaos run skips the faults whose tools are missing.
