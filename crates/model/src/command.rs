@@ -41,6 +41,7 @@ const TAG_TRANSACT: u8 = Tag::Transact as u8;
 const TAG_OUTBOX_ENTRIES_SENT: u8 = Tag::OutboxEntriesSent as u8;
 const TAG_GROUP_COMMIT: u8 = Tag::GroupCommit as u8;
 const TAG_APPEND_OUTBOX_BATCH: u8 = Tag::AppendOutboxBatch as u8;
+const TAG_APPEND_LETTERS: u8 = Tag::AppendLetters as u8;
 const TAG_CONDITIONAL_COMMIT: u8 = Tag::ConditionalCommit as u8;
 const TAG_SETTLE_NOTED: u8 = Tag::SettleNoted as u8;
 const TAG_COORDINATE: u8 = Tag::Coordinate as u8;
@@ -220,6 +221,15 @@ pub enum PartitionCommand {
         /// The merged batch.
         batch: Bytes,
     },
+    /// Append consecutive dead letters. It has the effect of `AppendOutboxBatch`, but may use the disk's reserve.
+    AppendLetters {
+        /// The leader's wall clock when it proposed the command.
+        time_ms: u64,
+        /// The number of the first letter. The batch carries that of the last as its producer epoch.
+        first_epoch: u64,
+        /// The letters.
+        batch: Bytes,
+    },
     /// Append a batch of another cluster at the offset that it has there.
     ImportBatch(ImportedBatch),
     /// A step of an import other than appending a batch.
@@ -277,6 +287,7 @@ impl PartitionCommand {
                     | TAG_WINDOWED_COMMIT
                     | TAG_COMMIT_WITH_OUTPUTS
                     | TAG_APPEND_OUTBOX_BATCH
+                    | TAG_APPEND_LETTERS
                     | TAG_SCHEDULES
                     | TAG_SCHEDULES_WITH_DETAILS
                     | TAG_IMPORT_BATCH)
@@ -321,6 +332,7 @@ impl PartitionCommand {
         match self {
             PartitionCommand::Append { batch, .. }
             | PartitionCommand::AppendScoped { batch, .. }
+            | PartitionCommand::AppendLetters { batch, .. }
             | PartitionCommand::AppendOutboxBatch { batch, .. } => Some(batch),
             PartitionCommand::AppendMerged(merged) => Some(merged.batch),
             PartitionCommand::AppendKafka(append) => Some(append.batch),
@@ -337,6 +349,7 @@ impl PartitionCommand {
         match self {
             PartitionCommand::Append { time_ms, .. }
             | PartitionCommand::AppendScoped { time_ms, .. }
+            | PartitionCommand::AppendLetters { time_ms, .. }
             | PartitionCommand::AppendOutboxBatch { time_ms, .. } => Some(*time_ms),
             PartitionCommand::AppendMerged(merged) => Some(merged.time_ms),
             PartitionCommand::AppendKafka(append) => Some(append.time_ms),
@@ -358,6 +371,9 @@ impl PartitionCommand {
             }
             Ok(PartitionCommand::AppendOutboxBatch { first_epoch, batch, .. }) => {
                 PartitionCommand::AppendOutboxBatch { time_ms, first_epoch, batch }.encode()
+            }
+            Ok(PartitionCommand::AppendLetters { first_epoch, batch, .. }) => {
+                PartitionCommand::AppendLetters { time_ms, first_epoch, batch }.encode()
             }
             Ok(PartitionCommand::AppendMerged(merged)) => {
                 PartitionCommand::AppendMerged(MergedAppend { time_ms, ..merged }).encode()

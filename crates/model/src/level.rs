@@ -153,6 +153,8 @@ tags! {
     RestoreWithSkips = 77 since 6;
     /// A seek that keeps the older messages that are owed, in the first version of its encoding.
     Rewind = 78 since 7;
+    /// Dead letters, encoded like [`Tag::AppendOutboxBatch`].
+    AppendLetters = 79 since 7;
     /// A metadata command in the third version of its encoding. Its predecessors, 128 and 129, were never released.
     Meta = 130 since 1;
     /// A metadata command that sets the cluster id, encoded like [`Tag::Meta`].

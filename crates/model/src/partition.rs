@@ -243,7 +243,8 @@ impl PartitionMachine {
             PartitionCommand::AppendScoped { time_ms, scope, batch } => {
                 self.apply_append(index, time_ms, batch, Source::Client { scope })
             }
-            PartitionCommand::AppendOutboxBatch { time_ms, first_epoch, batch } => {
+            PartitionCommand::AppendOutboxBatch { time_ms, first_epoch, batch }
+            | PartitionCommand::AppendLetters { time_ms, first_epoch, batch } => {
                 self.apply_append(index, time_ms, batch, Source::Outbox { first_epoch })
             }
             PartitionCommand::AppendMerged(merged) => self.apply_merged(index, merged),

@@ -53,3 +53,33 @@ fn the_scoped_append_encoding_is_stable() {
     assert_eq!(encoded[..17], [28, 1, 0, 0, 0, 0, 0, 0, 0, 3, 2, 0, 0, 0, 0, 0, 0]);
     assert_eq!(PartitionCommand::decode(&encoded), Ok(command(Some(0x0203), 0, 0)));
 }
+
+/// An append of the dead letters with these numbers.
+fn letters(first: u32, last: u32) -> PartitionCommand {
+    let id = DeadLetterOutbox::producer(SubscriptionId::new(1), PARTITION);
+    let batch =
+        RecordBatchBuilder::new(PARTITION, Codec::None, Some(ProducerStamp { id, epoch: last, base_sequence: 0 }));
+    let records = Vec::from_iter((first..=last).map(|_| Record::new(0, "", [], "data")));
+    let batch = batch.build_with(&records).unwrap().bytes().clone();
+    PartitionCommand::AppendLetters { time_ms: 1, first_epoch: first.into(), batch }
+}
+
+#[test]
+fn a_dead_letter_is_stored_once_however_the_attempts_divide_the_letters_into_batches() {
+    let mut machine = Machine::new(MachineKind::Partition(PARTITION));
+    let attempts = [command(None, 0, 0), letters(0, 4), letters(1, 4), letters(1, 2), letters(3, 9), letters(5, 9)];
+    let results = (0..).zip(attempts).map(|(index, attempt)| match machine.apply(index, &attempt.encode()).reply {
+        Reply::Partition(Ok(appended)) => Ok(appended.base_offset.get()),
+        Reply::Partition(Err(AppendRejected::Fenced { current, .. })) => Err(current),
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(Vec::from_iter(results), [Ok(0), Err(0), Ok(1), Err(4), Err(4), Ok(5)]);
+}
+
+#[test]
+fn the_encoding_of_dead_letters_is_stable() {
+    let encoded = letters(0x0203, 0x0204).encode();
+    assert_eq!(encoded[..17], [79, 1, 0, 0, 0, 0, 0, 0, 0, 3, 2, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(PartitionCommand::decode(&encoded), Ok(letters(0x0203, 0x0204)));
+    assert!(DeadLetterOutbox::is_letter(&encoded) && PartitionCommand::is_append(&encoded));
+}

@@ -18,7 +18,7 @@ use crate::nodes::{
 const CALLS: u64 = 120;
 
 /// The number of stored batches of a topic.
-async fn batches(address: &str, topic: &str) -> u64 {
+pub(crate) async fn batches(address: &str, topic: &str) -> u64 {
     let request =
         v1::ReadRequest { topic: topic.to_owned(), stop_at_end: true, as_batches: true, ..Default::default() };
     let responses = reader(address).await.read(request).await.unwrap().into_inner();

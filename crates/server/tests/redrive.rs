@@ -318,6 +318,30 @@ async fn dead_letters_wait_while_their_topic_has_no_leader_and_then_arrive_once(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn waiting_dead_letters_are_published_in_batches_in_their_order_and_without_a_deleted_one() {
+    let mut cluster = Cluster::start(3).await;
+    let holder = create_unreplicated(&cluster.place(1).client, "dead", 1).await[0];
+    let address = cluster.place(1 + holder % 3).client;
+    create(&address, "orders", 1).await;
+    subscribe(&address, "billing", v1::Subscription::default()).await.unwrap();
+    let mut data = Vec::from_iter((0..100).map(|number| format!("{number:02}")));
+    let published = publish(&address, "orders", None, &Vec::from_iter(data.iter().map(String::as_str))).await;
+    cluster.stop_node(holder).await;
+    nack(&address, "billing", &pull(&address, "billing", 100).await, true).await;
+    let mut messages = v1::message_service_client::MessageServiceClient::new(nodes::channel(&address).await);
+    let message_ids = vec![published[50].message_id.clone()];
+    messages.delete_messages(v1::DeleteMessagesRequest { message_ids }).await.unwrap();
+    data.remove(50);
+
+    cluster.start_node(holder).await;
+    await_waiting_dead_letters(&address, 0).await;
+    assert_eq!(nodes::texts(&dead_letters(&address, 99).await), data);
+    let batches = crate::merging::batches(&address, "dead").await;
+    assert_eq!(batches, 4, "the first letter goes alone, as does the one after the deleted one");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_arrive_once_although_their_topic_grows_while_they_are_retried() {
     let mut cluster = Cluster::start(3).await;
     let holder = create_unreplicated(&cluster.place(1).client, "dead", 1).await[0];

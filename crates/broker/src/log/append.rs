@@ -103,6 +103,13 @@ impl Append {
         Self::of_command(&PartitionCommand::Append { time_ms, batch: batch.bytes().clone() }, *batch.header())
     }
 
+    /// Consecutive dead letters, of which the first has the number `first`.
+    pub(crate) fn of_letters(batch: &Checked<RecordBatch>, first: u32, time_ms: u64) -> Self {
+        let letters =
+            PartitionCommand::AppendLetters { time_ms, first_epoch: first.into(), batch: batch.bytes().clone() };
+        Self::of_command(&letters, *batch.header())
+    }
+
     /// Entries of the outbox of the partition `primary`. Their messages passed the rules before their transaction
     /// committed, and can't be refused any more.
     pub(crate) fn of_outbox(entries: &OutboxBatch, primary: PartitionId, time_ms: u64) -> Result<Self, BatchError> {

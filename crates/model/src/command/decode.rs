@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{
     APPEND_PREFIX_BYTES, FOUR_NUMBERS_BYTES, PartitionCommand, TAG_ACCOUNT, TAG_APPEND, TAG_APPEND_KAFKA,
-    TAG_APPEND_KAFKA_IN_TRANSACTION, TAG_APPEND_MERGED, TAG_APPEND_OUTBOX_BATCH, TAG_APPEND_SCOPED,
+    TAG_APPEND_KAFKA_IN_TRANSACTION, TAG_APPEND_LETTERS, TAG_APPEND_MERGED, TAG_APPEND_OUTBOX_BATCH, TAG_APPEND_SCOPED,
     TAG_BEGIN_SUBSCRIPTION, TAG_BEGIN_SUBSCRIPTION_COUNTING, TAG_CLOSE_SEGMENT, TAG_COMMIT_WITH_OUTPUTS,
     TAG_CONDITIONAL_COMMIT, TAG_DEAD_LETTERS_SENT, TAG_DELETE, TAG_END_SUBSCRIPTION, TAG_GROUP_COMMIT,
     TAG_IMPORT_BATCH, TAG_IMPORT_STEP, TAG_OUTBOX_ENTRIES_SENT, TAG_REDRIVE, TAG_RELEASE, TAG_RESTORE, TAG_SEEK,
@@ -182,13 +182,13 @@ impl PartitionCommand {
                 let (commit, unchanged, ms) = codec::decode("group commit", TAG_WINDOWED_COMMIT, limit, bytes)?;
                 return Ok(PartitionCommand::GroupCommit(GroupCommit { unchanged, window_ms: Some(ms), ..commit }));
             }
-            Some(&TAG_APPEND_OUTBOX_BATCH) => {
+            Some(&tag @ (TAG_APPEND_OUTBOX_BATCH | TAG_APPEND_LETTERS)) => {
                 let time_ms = number_at(WHAT, bytes, 1)?;
                 let first_epoch = number_at(WHAT, bytes, NUMBER_BYTES)?;
-                return Ok(PartitionCommand::AppendOutboxBatch {
-                    time_ms,
-                    first_epoch,
-                    batch: bytes.slice(TWO_NUMBERS_BYTES..),
+                let batch = bytes.slice(TWO_NUMBERS_BYTES..);
+                return Ok(match tag {
+                    TAG_APPEND_LETTERS => PartitionCommand::AppendLetters { time_ms, first_epoch, batch },
+                    _ => PartitionCommand::AppendOutboxBatch { time_ms, first_epoch, batch },
                 });
             }
             Some(&TAG_IMPORT_BATCH) => {

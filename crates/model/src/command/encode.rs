@@ -3,12 +3,12 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{
-    APPEND_PREFIX_BYTES, FOUR_NUMBERS_BYTES, PartitionCommand, TAG_APPEND, TAG_APPEND_MERGED, TAG_APPEND_OUTBOX_BATCH,
-    TAG_APPEND_SCOPED, TAG_BEGIN_SUBSCRIPTION, TAG_BEGIN_SUBSCRIPTION_COUNTING, TAG_CLOSE_SEGMENT,
-    TAG_COMMIT_WITH_OUTPUTS, TAG_CONDITIONAL_COMMIT, TAG_DEAD_LETTERS_SENT, TAG_DELETE, TAG_END_SUBSCRIPTION,
-    TAG_GROUP_COMMIT, TAG_IMPORT_BATCH, TAG_OUTBOX_ENTRIES_SENT, TAG_REDRIVE, TAG_RELEASE, TAG_RESTORE, TAG_SEEK,
-    TAG_SETTLE, TAG_SETTLE_NOTED, TAG_TRANSACT, TAG_TRANSACT_ROUTE, TAG_TRIM_TO, TAG_WINDOWED_COMMIT,
-    TAG_WITH_PUBLISHERS, TWO_NUMBERS_BYTES,
+    APPEND_PREFIX_BYTES, FOUR_NUMBERS_BYTES, PartitionCommand, TAG_APPEND, TAG_APPEND_LETTERS, TAG_APPEND_MERGED,
+    TAG_APPEND_OUTBOX_BATCH, TAG_APPEND_SCOPED, TAG_BEGIN_SUBSCRIPTION, TAG_BEGIN_SUBSCRIPTION_COUNTING,
+    TAG_CLOSE_SEGMENT, TAG_COMMIT_WITH_OUTPUTS, TAG_CONDITIONAL_COMMIT, TAG_DEAD_LETTERS_SENT, TAG_DELETE,
+    TAG_END_SUBSCRIPTION, TAG_GROUP_COMMIT, TAG_IMPORT_BATCH, TAG_OUTBOX_ENTRIES_SENT, TAG_REDRIVE, TAG_RELEASE,
+    TAG_RESTORE, TAG_SEEK, TAG_SETTLE, TAG_SETTLE_NOTED, TAG_TRANSACT, TAG_TRANSACT_ROUTE, TAG_TRIM_TO,
+    TAG_WINDOWED_COMMIT, TAG_WITH_PUBLISHERS, TWO_NUMBERS_BYTES,
 };
 use crate::batch::RecordBatch;
 use crate::codec;
@@ -126,9 +126,11 @@ impl PartitionCommand {
                 return codec::encode(TAG_CONDITIONAL_COMMIT, &(commit, unchanged));
             }
             PartitionCommand::GroupCommit(commit) => return codec::encode(TAG_GROUP_COMMIT, commit),
-            PartitionCommand::AppendOutboxBatch { time_ms, first_epoch, batch } => {
+            PartitionCommand::AppendOutboxBatch { time_ms, first_epoch, batch }
+            | PartitionCommand::AppendLetters { time_ms, first_epoch, batch } => {
+                let are_letters = matches!(self, Self::AppendLetters { .. });
                 out.reserve(TWO_NUMBERS_BYTES + batch.len());
-                out.put_u8(TAG_APPEND_OUTBOX_BATCH);
+                out.put_u8(if are_letters { TAG_APPEND_LETTERS } else { TAG_APPEND_OUTBOX_BATCH });
                 out.put_u64_le(*time_ms);
                 out.put_u64_le(*first_epoch);
                 out.put_slice(batch);

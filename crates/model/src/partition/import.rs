@@ -193,6 +193,7 @@ impl PartitionMachine {
             | C::AppendScoped { .. }
             | C::AppendMerged(_)
             | C::AppendKafka(_)
+            | C::AppendLetters { .. }
             | C::AppendOutboxBatch { .. } => Some(Reply::Partition(Err(AppendRejected::Importing))),
             _ => Some(Reply::Refused(AppendRejected::Importing.to_string())),
         }

@@ -70,6 +70,7 @@ const COMMANDS: &[Make] = &[
     |g| PartitionCommand::GroupCommit(GroupCommit { window_ms: Some(g.value("")), ..g.value("") }),
     |g| PartitionCommand::GroupCommit(GroupCommit { outputs: vec![g.value("")], ..g.value("") }),
     |g| PartitionCommand::AppendOutboxBatch { time_ms: g.value("time_ms"), first_epoch: g.value(""), batch: g.batch() },
+    |g| PartitionCommand::AppendLetters { time_ms: g.value("time_ms"), first_epoch: g.value(""), batch: g.batch() },
     import_batch,
     |g| PartitionCommand::ImportStep(g.value("")),
     |g| PartitionCommand::Cleanup(g.value("")),

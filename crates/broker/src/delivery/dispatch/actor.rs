@@ -175,9 +175,9 @@ struct DispatchLoop {
     cluster: Arc<Cluster>,
     /// When delayed messages are due.
     delays: Delays,
-    /// The work in progress on the outbox of dead letters, such as publishing the oldest letter.
+    /// The work in progress on the outbox of dead letters, such as publishing the oldest letters.
     letter: Option<BoxFuture<'static, Result<(), End>>>,
-    /// The number of the last dead letter that this leader has tried to publish.
+    /// The number of the last dead letter, if the previous work on the outbox was an attempt to publish it.
     last_letter: Option<u32>,
     /// When to check for the next dead letter.
     letters_at: Option<Instant>,

@@ -1,9 +1,9 @@
 //! The dead-letter outbox: settled messages that the leader has yet to publish to the dead-letter topic. After a
 //! failover, the new leader continues.
 //!
-//! Dead letters are numbered. Each is published as a batch with one record. The batch's producer id is derived from the
-//! subscription and the partition, and its producer epoch is the dead letter's number. The destination accepts each
-//! number once, and none after a higher one. So retries and leader changes cause no duplicates.
+//! Dead letters are numbered, and published in batches of consecutive letters. A batch's producer id is derived from
+//! the subscription and the partition, and its producer epoch is the number of its last letter. The destination refuses
+//! a batch unless all its numbers are above that epoch. So retries and leader changes cause no duplicates.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +38,9 @@ pub struct DeadLetterOutbox {
 }
 
 impl DeadLetterOutbox {
+    /// The feature level from which on [`PartitionCommand::AppendLetters`] may be proposed.
+    pub const BATCH_LEVEL: u32 = 7;
+
     /// The pending dead letters with their numbers, in publishing order.
     pub fn letters(&self) -> impl Iterator<Item = (u32, &DeadLetter)> {
         self.letters.iter().map(|(number, letter)| (*number, letter))
@@ -86,12 +89,16 @@ impl DeadLetterOutbox {
         ProducerId::new(xxhash_rust::xxh3::xxh3_64(&place) | 1 << 63)
     }
 
-    /// Whether an encoded command appends a dead letter. A client's batch with a producer id has another command.
+    /// Whether an encoded command appends dead letters. Below [`Self::BATCH_LEVEL`], a letter is a plain append with
+    /// the producer id of an outbox. A client's batch with a producer id has another command.
     pub fn is_letter(encoded: &Bytes) -> bool {
-        encoded.first() == Some(&(Tag::Append as u8))
-            && PartitionCommand::decode(encoded)
+        let has_producer_of_outbox = || {
+            PartitionCommand::decode(encoded)
                 .ok()
                 .and_then(|command| RecordBatch::trusted(command.into_batch()?).ok()?.header().producer)
                 .is_some_and(|stamp| stamp.id.get() >> 63 == 1)
+        };
+        encoded.first() == Some(&(Tag::AppendLetters as u8))
+            || (encoded.first() == Some(&(Tag::Append as u8)) && has_producer_of_outbox())
     }
 }

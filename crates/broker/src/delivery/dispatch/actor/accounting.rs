@@ -23,17 +23,6 @@ impl DispatchLoop {
             PartitionCommand::SettleNoted(settlement, notes)
         }
     }
-
-    /// The command that drops a dead letter from the outbox. `is_lost` says that retention removed the letter's message
-    /// before it was published.
-    pub(super) fn dead_letter_command(&self, number: u32, is_lost: bool) -> PartitionCommand {
-        let subscription = self.subscription;
-        if is_lost {
-            PartitionCommand::Account(Accounting::DeadLetterLost { subscription, number })
-        } else {
-            PartitionCommand::DeadLettersSent { subscription, next: number + 1 }
-        }
-    }
 }
 
 /// Converts a settlement's timestamps from the actor's monotonic clock to wall-clock time. The log must hold wall-clock

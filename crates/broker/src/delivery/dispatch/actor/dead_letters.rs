@@ -1,4 +1,4 @@
-//! Publishes dead letters, one after another, to the topic that the subscription names.
+//! Publishes dead letters, one batch after another, to the topic that the subscription names.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -6,13 +6,13 @@ use std::time::Duration;
 use futures::FutureExt;
 use quorate_consensus::{RaftGroup, Repeats};
 use quorate_model::batch::kafka::{omit_headers, partition_for_record};
-use quorate_model::limits::ATTRIBUTES_MAX;
-use quorate_model::partition::subscription::{DeadLetter, DeadLetterOutbox};
+use quorate_model::limits::{ATTRIBUTES_MAX, DEAD_LETTERS_SHARED, MERGED_BYTES_MAX, MESSAGE_BYTES_CAP};
+use quorate_model::partition::subscription::{Accounting, DeadLetter, DeadLetterOutbox};
 use quorate_model::provenance::{SHARE_GROUP_PREFIX, is_provenance};
 use quorate_model::sabotage::{Bug, is_planted};
 use quorate_model::{
-    AppendRejected, Appended, ClusterMap, Codec, DeliveryOptions, PartitionCommand, PartitionId, ProducerId,
-    ProducerStamp, Record, RecordBatch, RecordBatchBuilder, SubscriptionInfo, TopicState, TopicUse,
+    AppendRejected, BatchError, ClusterMap, Codec, DeliveryOptions, PartitionCommand, ProducerId, ProducerStamp,
+    Record, RecordBatch, RecordBatchBuilder, SubscriptionId, SubscriptionInfo, TopicState, TopicUse,
 };
 use tokio::time::Instant;
 use tracing::warn;
@@ -21,6 +21,7 @@ use super::proposing::{beside, confirmed, propose};
 use super::{DispatchLoop, End};
 use crate::delivery::dispatch::redrive::holder_of;
 use crate::log::append::Append;
+use crate::log::rules::checked::Checked;
 use crate::log::rules::{Origin, TopicRules};
 use crate::platform::deadline::Deadline;
 use crate::platform::limits::{DEAD_LETTER_PAUSE, SETTLEMENT_TIMEOUT};
@@ -34,7 +35,7 @@ const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 static DELAYED: LazyLock<Repeats> = LazyLock::new(Repeats::default);
 
 impl DispatchLoop {
-    /// Starts publishing the oldest pending dead letter.
+    /// Starts publishing the oldest pending dead letters.
     pub(super) async fn publish_dead_letters(&mut self) -> Result<(), End> {
         if self.letter.is_some() || self.letters_at.is_none_or(|at| at > Instant::now()) {
             return Ok(());
@@ -46,6 +47,8 @@ impl DispatchLoop {
             outbox.letters().next().map(|(number, letter)| (number, letter.clone()))
         });
         let Some((number, letter)) = first.flatten() else { return Ok(()) };
+        // An earlier attempt, perhaps of an earlier leader, may have stored the letter already.
+        let may_be_repeated = self.last_letter.take().is_none_or(|last| last >= number);
 
         let map = Arc::clone(&self.map.borrow());
         let info = map.subscription_by_id(subscription).ok_or(End::Deleted)?;
@@ -74,14 +77,41 @@ impl DispatchLoop {
             }
             read => read.map_err(End::Read)?,
         };
-        let append = self.letter_append(&map, info, topic, number, &letter, record)?;
+        let mut run = Run::of(&map, &self.cluster, topic, &self.partition, info, (number, &letter), record);
+        // While the destination fails, the retries must not read all letters again and again.
+        if !may_be_repeated && map.writable_level() >= DeadLetterOutbox::BATCH_LEVEL {
+            self.extend_run(&mut run).await;
+        }
+        self.last_letter = Some(run.last);
 
+        // If the topic's settings have changed since, the earlier attempt may have chosen another partition.
+        let may_be_elsewhere = map.topic_updated_ms(topic) > letter.returned_ms.max(topic.created_ms);
+        let append = run.append(may_be_repeated && may_be_elsewhere)?;
         let group = self.group.clone();
         let cluster = Arc::clone(&self.cluster);
-        let done = self.dead_letter_command(number, false);
         let unheld = (holder_of(&map, topic).is_none() && !map.catalog.is_retired(topic.id)).then(|| Arc::clone(topic));
-        self.letter = Some(beside(Letter { group, cluster, unheld, append, done }.send()).boxed());
+        self.letter = Some(beside(Letters { group, cluster, subscription, unheld, append }.send()).boxed());
         Ok(())
+    }
+
+    /// Adds the next letters to a run. It ends before a letter that is removed or can't be read, so that this letter
+    /// doesn't hold up the earlier ones. That is dealt with when it is the oldest.
+    async fn extend_run(&mut self, run: &mut Run<'_>) {
+        let later = self.group.look(|machine| {
+            let letters = machine.subscriptions().get(self.subscription)?.outbox().letters();
+            let later = letters.skip_while(|(number, _)| *number <= run.last).take(DEAD_LETTERS_SHARED);
+            Some(Vec::from_iter(later.map(|(number, letter)| (number, letter.clone()))))
+        });
+        let log_start = self.progress.borrow().log_start;
+        for (number, letter) in later.flatten().unwrap_or_default() {
+            if letter.offset < log_start || self.group.is_deleted(letter.offset) {
+                return;
+            }
+            let Ok(record) = self.records.record(letter.offset).await else { return };
+            if !run.push(number, &letter, record) {
+                return;
+            }
+        }
     }
 
     /// Starts dropping the oldest dead letter, whose message retention has removed or a user has deleted. Nothing is
@@ -90,16 +120,20 @@ impl DispatchLoop {
     /// `is_removed` says that the log start has passed the message. The letter then counts as lost, unless the message
     /// had been deleted before.
     fn drop_letter(&mut self, number: u32, letter: &DeadLetter, is_removed: bool) {
+        let subscription = self.subscription;
         let was_deleted = self.group.look(|machine| machine.was_deleted_before_trim(letter.offset));
         let is_lost = is_removed && was_deleted != Some(true);
         if is_lost {
             let partition = self.partition.label();
-            let subscription = self.subscription;
             let offset = letter.offset;
             warn!(partition, %subscription, %offset, "retention removed a dead letter before it was published");
         }
 
-        let done = propose(self.group.clone(), self.dead_letter_command(number, is_lost));
+        let command = match is_lost {
+            true => PartitionCommand::Account(Accounting::DeadLetterLost { subscription, number }),
+            false => PartitionCommand::DeadLettersSent { subscription, next: number + 1 },
+        };
+        let done = propose(self.group.clone(), command);
         self.letter = Some(async { confirmed(done.await?) }.boxed());
     }
 
@@ -109,39 +143,7 @@ impl DispatchLoop {
         is_revoked(TopicUse::Read(info.topic)) || is_revoked(TopicUse::Publish(topic.id))
     }
 
-    /// Builds the append of the dead letter `number` to `topic`. `record` is the letter's original message.
-    fn letter_append(
-        &mut self,
-        map: &ClusterMap,
-        info: &SubscriptionInfo,
-        topic: &TopicState,
-        number: u32,
-        letter: &DeadLetter,
-        record: Record,
-    ) -> Result<LetterAppend, End> {
-        let rules = TopicRules::of_topic(&self.cluster, topic, Origin::DeadLetter);
-        let record = rules.adapted(record);
-        let registers = self.cluster.blobs.needs_registration(topic.id, &record);
-        let index = place(map, topic, &self.partition, info, &record);
-
-        // An earlier attempt, perhaps of an earlier leader, may have stored the letter already. If the topic's
-        // settings have changed since, that attempt may have chosen another partition, so all others are asked
-        // first.
-        let may_be_repeated = self.last_letter.replace(number).is_none_or(|last| last == number);
-        let mut probes = Vec::new();
-        if may_be_repeated && map.topic_updated_ms(topic) > letter.returned_ms.max(topic.created_ms) {
-            let producer = DeadLetterOutbox::producer(self.subscription, self.partition.id);
-            let others = (0..topic.partition_count()).filter(|other| *other != index);
-            probes = others.map(|other| probe(&rules, topic, other, producer, number)).collect::<Result<_, _>>()?;
-        }
-
-        let partition = Partition::of(topic, index).map_err(|error| End::Letter(error.message().to_owned()))?;
-        let batch = letter_batch(map, partition.id, &self.partition, info, number, letter, record)?;
-        let append = append_of(&rules, batch, letter.returned_ms)?;
-        Ok(LetterAppend { partition, append, probes, registers })
-    }
-
-    /// Handles the result of publishing a dead letter. Returns when to check for the next one.
+    /// Handles the result of publishing dead letters. Returns when to check for the next ones.
     pub(super) fn letter_sent(&mut self, sent: Result<(), End>) -> Result<Instant, End> {
         match sent {
             Ok(()) => Ok(Instant::now()),
@@ -158,29 +160,124 @@ impl DispatchLoop {
     }
 }
 
-/// A dead letter that is being published.
-struct Letter {
-    group: RaftGroup,
-    cluster: Arc<Cluster>,
-    /// The dead-letter topic, if no subscription holds its letters yet.
-    unheld: Option<Arc<TopicState>>,
-    append: LetterAppend,
-    /// The command that drops the dead letter from the outbox.
-    done: PartitionCommand,
+/// The oldest dead letters, as far as they go to one partition and fit into one batch.
+///
+/// Only one run is published at a time. So a partition that has stored a letter proves that all earlier letters are
+/// stored, wherever they went.
+struct Run<'a> {
+    map: &'a ClusterMap,
+    cluster: &'a Cluster,
+    topic: &'a TopicState,
+    source: &'a Partition,
+    subscription: &'a SubscriptionInfo,
+    rules: TopicRules<'a>,
+    /// The index of the destination partition.
+    index: u32,
+    first: u32,
+    last: u32,
+    /// When the newest letter failed.
+    time_ms: u64,
+    records: Vec<Record>,
+    bytes: usize,
 }
 
-/// The append of a dead letter to its topic, and the steps that must precede it.
-struct LetterAppend {
+impl<'a> Run<'a> {
+    /// Begins a run with the oldest letter and its number. `record` is the letter's original message.
+    fn of(
+        map: &'a ClusterMap,
+        cluster: &'a Cluster,
+        topic: &'a TopicState,
+        source: &'a Partition,
+        subscription: &'a SubscriptionInfo,
+        oldest: (u32, &DeadLetter),
+        record: Record,
+    ) -> Self {
+        let (first, letter) = oldest;
+        let rules = TopicRules::of_topic(cluster, topic, Origin::DeadLetter);
+        let index = place(map, topic, source, subscription, &record);
+        let records = Vec::new();
+        let mut run = Self {
+            map,
+            cluster,
+            topic,
+            source,
+            subscription,
+            rules,
+            index,
+            first,
+            last: first,
+            time_ms: 0,
+            records,
+            bytes: 0,
+        };
+        run.push(first, letter, record);
+        run
+    }
+
+    /// Adds the next letter, and returns whether it belongs to the run. The first always does.
+    fn push(&mut self, number: u32, letter: &DeadLetter, record: Record) -> bool {
+        let Self { map, topic, source, subscription, .. } = *self;
+        let is_elsewhere = place(map, topic, source, subscription, &record) != self.index;
+        let mut record = with_provenance(self.rules.adapted(record), source, subscription, letter);
+        if let Some(group) = map.share_group_of(subscription) {
+            add_share_group_headers(&mut record, source, group, letter);
+        }
+
+        self.bytes += record.data.len() + record.overhead_bytes();
+        let is_refused = self.bytes > MERGED_BYTES_MAX || record.validate(MESSAGE_BYTES_CAP).is_err();
+        if !self.records.is_empty() && (is_elsewhere || is_refused) {
+            return false;
+        }
+        self.last = number;
+        self.time_ms = self.time_ms.max(letter.returned_ms);
+        self.records.push(record);
+        true
+    }
+
+    /// Builds the run's append. With `asks_others`, the topic's other partitions are first asked for the letters.
+    fn append(self, asks_others: bool) -> Result<LettersAppend, End> {
+        let Self { map, cluster, topic, rules, index, first, last, time_ms, records, .. } = self;
+        let producer = DeadLetterOutbox::producer(self.subscription.id, self.source.id);
+        let others = (0..topic.partition_count()).filter(|other| asks_others && *other != index);
+        let probes = others.map(|other| probe(&rules, topic, other, producer, first)).collect::<Result<_, _>>()?;
+
+        let partition = Partition::of(topic, index).map_err(|error| End::Letter(error.message().to_owned()))?;
+        let stamp = ProducerStamp { id: producer, epoch: last, base_sequence: 0 };
+        let stamp = (!is_planted(Bug::DeadLetterTwice)).then_some(stamp);
+        let batch = checked(&rules, RecordBatchBuilder::new(partition.id, Codec::None, stamp).build_with(&records))?;
+        let append = match map.writable_level() >= DeadLetterOutbox::BATCH_LEVEL {
+            true => Append::of_letters(&batch, first, time_ms),
+            false => Append::of_broker(&batch, time_ms),
+        };
+        let registers = records.iter().any(|record| cluster.blobs.needs_registration(topic.id, record));
+        Ok(LettersAppend { partition, append, first, last, probes, registers })
+    }
+}
+
+/// Dead letters that are being published.
+struct Letters {
+    group: RaftGroup,
+    cluster: Arc<Cluster>,
+    subscription: SubscriptionId,
+    /// The dead-letter topic, if no subscription holds its letters yet.
+    unheld: Option<Arc<TopicState>>,
+    append: LettersAppend,
+}
+
+/// The append of the dead letters `first` to `last` to their topic, and the steps that must precede it.
+struct LettersAppend {
     partition: Partition,
     append: Append,
-    /// A [`probe`] for each other partition of the topic, if an earlier attempt may have stored the letter there.
+    first: u32,
+    last: u32,
+    /// A [`probe`] for each other partition of the topic, if an earlier attempt may have stored letters there.
     probes: Vec<(Partition, Append)>,
-    /// Whether the message refers to a blob, so that the destination topic must first be registered as a user of blobs.
+    /// Whether a message refers to a blob, so that the destination topic must first be registered as a user of blobs.
     registers: bool,
 }
 
-impl Letter {
-    /// Publishes the dead letter and records that in the source partition. Both steps are idempotent, also across
+impl Letters {
+    /// Publishes the dead letters and records that in the source partition. Both steps are idempotent, also across
     /// leaders.
     async fn send(self) -> Result<(), End> {
         // The holder comes first, because the subscription may be deleted as soon as its letter is stored. If that
@@ -188,21 +285,27 @@ impl Letter {
         if let Some(topic) = &self.unheld {
             _ = self.cluster.hold_dead_letters(topic, Deadline::after(HOLDER_TIMEOUT)).await;
         }
-        self.append.send(&self.cluster).await?;
-        confirmed(propose(self.group, self.done).await?)
+        let next = self.append.send(&self.cluster).await?.saturating_add(1);
+        let done = PartitionCommand::DeadLettersSent { subscription: self.subscription, next };
+        confirmed(propose(self.group, done).await?)
     }
 }
 
-impl LetterAppend {
-    /// Appends the dead letter, unless another partition of its topic has it already.
-    async fn send(self, cluster: &Cluster) -> Result<(), End> {
-        let mut is_stored = false;
+impl LettersAppend {
+    /// Appends the dead letters, unless their topic has some of them already. Returns the number of the newest letter
+    /// that the topic has. An earlier attempt may have had more letters than this one, or fewer.
+    async fn send(self, cluster: &Cluster) -> Result<u32, End> {
+        let mut stored = None;
         for (partition, probe) in self.probes {
             let answer = cluster.append_own(&partition, probe, SETTLEMENT_TIMEOUT).await;
-            is_stored |= has_letter(&answer.map_err(|error| End::Letter(error.message().to_owned()))?);
+            stored = stored.max(match answer.map_err(|error| End::Letter(error.message().to_owned()))? {
+                Err(AppendRejected::Fenced { current, .. }) => Some(current),
+                Err(AppendRejected::SequenceGap { expected: 1.., .. }) => Some(self.first),
+                _ => None,
+            });
         }
-        if is_stored {
-            return Ok(());
+        if let Some(stored) = stored {
+            return Ok(stored);
         }
 
         if self.registers {
@@ -210,11 +313,9 @@ impl LetterAppend {
             registered.map_err(|error| End::Letter(error.message().to_owned()))?;
         }
         match cluster.append_own(&self.partition, self.append, SETTLEMENT_TIMEOUT).await {
-            // `Fenced` means that a later dead letter is in the topic. Letters are sent in order, so this one is
-            // there too.
-            Ok(Ok(_) | Err(AppendRejected::Fenced { .. })) => Ok(()),
-            // An earlier attempt has stored it, when the topic had other settings.
-            Ok(Err(AppendRejected::SequenceConflict { .. })) => Ok(()),
+            Ok(Err(AppendRejected::Fenced { current, .. })) => Ok(current),
+            // A conflict means that an earlier attempt has stored the letter, when the topic had other settings.
+            Ok(Ok(_) | Err(AppendRejected::SequenceConflict { .. })) => Ok(self.last),
             Ok(Err(rejected)) => Err(End::Letter(format!("{}: {rejected}", self.partition.label()))),
             Err(error) => Err(End::Letter(error.message().to_owned())),
         }
@@ -243,7 +344,7 @@ fn place(
 }
 
 /// Builds an append that asks a partition whether it has the dead letter `number`. The append is always refused,
-/// because it skips a sequence number, and the refusal tells which letter the partition has stored last.
+/// because it skips sequence numbers, and the refusal tells which letter the partition has stored last.
 fn probe(
     rules: &TopicRules<'_>,
     topic: &TopicState,
@@ -252,44 +353,15 @@ fn probe(
     number: u32,
 ) -> Result<(Partition, Append), End> {
     let partition = Partition::of(topic, index).map_err(|error| End::Letter(error.message().to_owned()))?;
-    let stamp = ProducerStamp { id: producer, epoch: number, base_sequence: 2 };
+    let stamp = ProducerStamp { id: producer, epoch: number, base_sequence: u32::MAX.into() };
     let batch =
         RecordBatchBuilder::new(partition.id, Codec::None, Some(stamp)).build_with(&[Record::new(0, "", [], "")]);
-    Ok((partition, append_of(rules, batch.map_err(|error| End::Letter(error.to_string()))?, 0)?))
+    Ok((partition, Append::of_broker(&checked(rules, batch)?, 0)))
 }
 
-fn append_of(rules: &TopicRules<'_>, batch: RecordBatch, time_ms: u64) -> Result<Append, End> {
-    let batch = rules.accept_own(batch).map_err(|error| End::Letter(error.message().to_owned()))?;
-    Ok(Append::of_broker(&batch, time_ms))
-}
-
-/// Whether the answer to a [`probe`] shows that the partition has stored that dead letter, or a later one.
-fn has_letter(answer: &Result<Appended, AppendRejected>) -> bool {
-    matches!(answer, Err(AppendRejected::SequenceGap { expected: 1, .. } | AppendRejected::Fenced { .. }))
-}
-
-/// Builds the batch for a dead letter.
-fn letter_batch(
-    map: &ClusterMap,
-    to: PartitionId,
-    source: &Partition,
-    subscription: &SubscriptionInfo,
-    number: u32,
-    letter: &DeadLetter,
-    record: Record,
-) -> Result<RecordBatch, End> {
-    let broken = |error: &dyn std::fmt::Display| End::Letter(error.to_string());
-    let producer = DeadLetterOutbox::producer(subscription.id, source.id);
-    let stamp = ProducerStamp { id: producer, epoch: number, base_sequence: 0 };
-    let stamp = (!is_planted(Bug::DeadLetterTwice)).then_some(stamp);
-    let mut batch = RecordBatchBuilder::new(to, Codec::None, stamp);
-
-    let mut record = with_provenance(record, source, subscription, letter);
-    if let Some(group) = map.share_group_of(subscription) {
-        add_share_group_headers(&mut record, source, group, letter);
-    }
-    batch.push(record).map_err(|error| broken(&error))?;
-    batch.build().map_err(|error| broken(&error))
+fn checked(rules: &TopicRules<'_>, built: Result<RecordBatch, BatchError>) -> Result<Checked<RecordBatch>, End> {
+    let batch = built.map_err(|error| End::Letter(error.to_string()))?;
+    rules.accept_own(batch).map_err(|error| End::Letter(error.message().to_owned()))
 }
 
 /// Adds the dead letter's origin and history as `quorate.*` attributes. Those beyond the attribute limit are omitted,
