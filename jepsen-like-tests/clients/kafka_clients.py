@@ -99,7 +99,7 @@ def tool(kafka, name, arguments, **options):
 def jars(name, home):
     """Downloads the jars that a directory of `kafka-programs` lists into `libs` of `home`. Returns `home`."""
     shutil.copy(PROGRAMS / name / "pom.xml", home)
-    output(["mvn", "-q", "dependency:copy-dependencies", "-DoutputDirectory=libs"], cwd=home)
+    output(["mvn", "-q", "enforcer:enforce", "dependency:copy-dependencies", "-DoutputDirectory=libs"], cwd=home)
     return home
 
 

@@ -56,7 +56,7 @@ def test_foreign_clients_connect_to_the_service(network):
     broker.run_outside("curl", "--fail-with-body", *local, "https://bus:50051/v1/access/caller")
 
     java = shutil.copytree(Path(__file__).with_name("kafka"), network.folder / "kafka")
-    run("mvn", "-q", "-f", java / "pom.xml", "dependency:copy-dependencies", "-DoutputDirectory=libs")
+    run("mvn", "-q", "-f", java / "pom.xml", "enforcer:enforce", "dependency:copy-dependencies", "-DoutputDirectory=libs")
     client.run_outside("java", "-cp", java / "libs/*", java / "Produce.java", "bus:50051", ca, key)
     for program in [LIBRDKAFKA, GOOGLE]:
         client.run_outside(sys.executable, "-c", program, "bus:50051", ca, key)

@@ -28,7 +28,7 @@ pub(crate) fn download(workspace: &Workspace) -> Result<Done, Failure> {
     // Jars of another version must not stay. The directory may not exist yet.
     _ = fs::remove_dir_all(&home);
     let mut maven = workspace.command("mvn");
-    maven.args(["--quiet", "--batch-mode", "dependency:copy-dependencies", "--file"]).arg(&pom);
+    maven.args(["--quiet", "--batch-mode", "enforcer:enforce", "dependency:copy-dependencies", "--file"]).arg(&pom);
     run(maven.arg(format!("-DoutputDirectory={}", home.join("libs").display())), "Install Maven 3.10 and Java 25.")?;
     let unwritable = |error| Failure::new(format!("{}: {error}.", stamp.display()), "Check the directory's rights.");
     fs::copy(&pom, &stamp).map(|_| Done::Passed).map_err(unwritable)
