@@ -10,6 +10,10 @@ use super::plan::{Operation, Step};
 /// The most requests that are in flight together.
 pub(super) const REQUESTS_AT_ONCE: usize = 32;
 
+/// The most partitions that are created together. A node checks `limits.partitions_per_node` against the topics that
+/// exist, so concurrent creations can exceed that limit by this many.
+const PARTITIONS_AT_ONCE: u32 = 256;
+
 /// The name that a step shares with the steps of its kind that it must not overtake. `None`: the step runs alone,
 /// because it may remove messages, or depend on any earlier step. So no such step follows a failed one.
 fn sequence_of(step: &Step) -> Option<&str> {
@@ -37,7 +41,17 @@ pub(super) fn cut(steps: &[Step]) -> Vec<&[Step]> {
         let are_alike = one.kind == next.kind && is_deletion(one) == is_deletion(next);
         are_alike && sequence_of(one).is_some() && sequence_of(next).is_some()
     });
-    runs.flat_map(|run| run.chunks(REQUESTS_AT_ONCE)).collect()
+    let mut batches = Vec::new();
+    for run in runs {
+        let most_partitions = run.iter().map(new_partitions).max().unwrap_or_default();
+        let fitting = PARTITIONS_AT_ONCE / most_partitions.max(1);
+        batches.extend(run.chunks((fitting as usize).clamp(1, REQUESTS_AT_ONCE)));
+    }
+    batches
+}
+
+fn new_partitions(step: &Step) -> u32 {
+    if let Operation::CreateTopic { spec, .. } = &step.operation { spec.partitions.unwrap_or(1) } else { 0 }
 }
 
 /// Runs the sequences of a batch concurrently, each up to its first failure. Returns the results of the steps that ran,
@@ -72,7 +86,7 @@ pub(super) async fn execute<'a, E, F: Future<Output = Result<(), E>>>(
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::{DeliveryControls, SubscriptionSpec};
+    use quorate_client::{DeliveryControls, SubscriptionSpec, TopicOptions, TopicSpec};
 
     use super::*;
 
@@ -90,6 +104,18 @@ mod tests {
         steps.extend([(); 2].map(|()| Step::create("topic", "old", Operation::DeleteTopic)));
         let sizes = Vec::from_iter(cut(&steps).into_iter().map(<[Step]>::len));
         assert_eq!(sizes, [1, REQUESTS_AT_ONCE, 1, 1, 1, 2, 1, 1]);
+    }
+
+    #[test]
+    fn large_topics_are_created_few_at_a_time() {
+        for (partitions, expected) in [(1, vec![3]), (100, vec![2, 1]), (1_000, vec![1, 1, 1])] {
+            let steps = ["a", "b", "c"].map(|name| {
+                let spec = TopicSpec { partitions: Some(partitions), ..TopicSpec::named(name) };
+                let options = TopicOptions::default();
+                Step::create("topic", name, Operation::CreateTopic { spec, keyed: false, options })
+            });
+            assert_eq!(Vec::from_iter(cut(&steps).into_iter().map(<[Step]>::len)), expected);
+        }
     }
 
     #[tokio::test]
