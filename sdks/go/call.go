@@ -40,6 +40,8 @@ type retryingConn struct {
 	isIdempotent bool
 	inDoubt      *bool         // If not nil, records across calls that a failed attempt may have been executed.
 	wait         time.Duration // How long the request asks the node to wait. It extends the timeouts.
+	// firstAttempt, if not nil, replaces the first attempt, unless it returns false.
+	firstAttempt func(context.Context, *node) (bool, *Error)
 }
 
 func (r retryingConn) Invoke(ctx context.Context, method string, in, out any, options ...grpc.CallOption) error {
@@ -65,7 +67,14 @@ func (r retryingConn) Invoke(ctx context.Context, method string, in, out any, op
 			watched, stopWatching := c.router.whileAnswering(limited, to.node)
 			attempt, cancel = watched, func() { stopWatching(); stopTimer() }
 		}
-		err = c.invoke(attempt, to, method, in, out, options...)
+		wasSent := false
+		if r.firstAttempt != nil {
+			wasSent, err = r.firstAttempt(attempt, to.node)
+			r.firstAttempt = nil
+		}
+		if !wasSent {
+			err = c.invoke(attempt, to, method, in, out, options...)
+		}
 		cancel()
 		if err == nil {
 			return nil

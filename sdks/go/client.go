@@ -28,6 +28,7 @@ type Client struct {
 	clientSettings
 	router     *router
 	waits      *waits
+	values     valueBatches
 	publishers sync.Map // Its keys are the open publishers.
 	// doubtfulStates holds the types for which a skipped snapshot has been logged.
 	doubtfulStates sync.Map
@@ -128,6 +129,7 @@ func Connect(ctx context.Context, servers string, options ...Option) (*Client, e
 		extract:        extractTrace,
 		consumerName:   defaultConsumerName(),
 	}}
+	c.values.queues = map[valueQueue][]*queuedValue{}
 	for _, option := range options {
 		option(&c.clientSettings)
 	}

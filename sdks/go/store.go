@@ -3,6 +3,7 @@ package quorate
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"errors"
 	"iter"
 	"slices"
@@ -15,7 +16,8 @@ import (
 const listPageEntries = 1000
 
 // Store is a key-value store: a topic that is keyed and compacted. Gets, puts and deletes are linearizable. Calls for
-// another kind of topic fail with [ErrTopicNotKeyed]. A Store is safe for concurrent use.
+// another kind of topic fail with [ErrTopicNotKeyed]. A Store is safe for concurrent use, and concurrent
+// operations of one client share calls.
 type Store struct {
 	client *Client
 	name   string
@@ -55,18 +57,44 @@ func (c *Client) EnsureStore(ctx context.Context, name string, options ...TopicO
 // Store returns the key-value store of this name. It sends nothing.
 func (c *Client) Store(name string) *Store { return &Store{c, name} }
 
-func (s *Store) serviceFor(key string) pb.KeyValueServiceClient {
-	return pb.NewKeyValueServiceClient(s.client.connForKey(s.name, key))
+// run runs an operation with retries. Its first attempt goes to the key's leader, and shares a call with others.
+func (s *Store) run(ctx context.Context, key string, operation *pb.ValueOperation) (*pb.ValueResult, error) {
+	var shared *pb.ValueResult
+	conn := s.client.connForKey(s.name, key)
+	defer s.client.values.inProgress.Add(-1)
+	if s.client.values.inProgress.Add(1) > 1 {
+		conn.firstAttempt = func(ctx context.Context, to *node) (bool, *Error) {
+			answer := s.client.callInBatch(ctx, to, operation)
+			shared = answer.result
+			return answer != valueAnswer{}, answer.err
+		}
+	}
+	service, alone := pb.NewKeyValueServiceClient(conn), &pb.ValueResult{}
+	var err error
+	switch request := operation.Request.(type) {
+	case *pb.ValueOperation_Get:
+		outcome := &pb.ValueResult_Get{}
+		outcome.Get, err = service.GetValue(ctx, request.Get)
+		alone.Outcome = outcome
+	case *pb.ValueOperation_Put:
+		outcome := &pb.ValueResult_Put{}
+		outcome.Put, err = service.PutValue(ctx, request.Put)
+		alone.Outcome = outcome
+	case *pb.ValueOperation_Delete:
+		_, err = service.DeleteValue(ctx, request.Delete)
+	}
+	return cmp.Or(shared, alone), certainIfMismatch(err)
 }
 
 // Get returns a key's entry. If the key has no value, it fails with [ErrValueNotFound], and the entry has the revision
 // [NoVersion], as [Store.PutIf] expects for such a key.
 func (s *Store) Get(ctx context.Context, key string) (Entry, error) {
-	response, err := s.serviceFor(key).GetValue(ctx, &pb.GetValueRequest{Store: s.name, Key: key})
+	request := &pb.GetValueRequest{Store: s.name, Key: key}
+	result, err := s.run(ctx, key, &pb.ValueOperation{Request: &pb.ValueOperation_Get{Get: request}})
 	if errors.Is(err, ErrValueNotFound) {
 		return Entry{Key: key, Revision: NoVersion}, err
 	}
-	return entryOf(response.GetEntry()), err
+	return entryOf(result.GetGet().GetEntry()), err
 }
 
 // Put sets a key's value, and returns its new revision. Retries never put twice.
@@ -80,10 +108,11 @@ func (s *Store) PutIf(ctx context.Context, key string, value []byte, expected Ve
 	if expected == "" {
 		return "", emptyRevision()
 	}
-	// The connection sets one request id for all attempts.
-	request := &pb.PutValueRequest{Store: s.name, Key: key, Value: value, ExpectedRevision: string(expected)}
-	response, err := s.serviceFor(key).PutValue(ctx, request)
-	return Version(response.GetRevision()), certainIfMismatch(err)
+	request := &pb.PutValueRequest{
+		Store: s.name, Key: key, Value: value, ExpectedRevision: string(expected), RequestId: rand.Text(),
+	}
+	result, err := s.run(ctx, key, &pb.ValueOperation{Request: &pb.ValueOperation_Put{Put: request}})
+	return Version(result.GetPut().GetRevision()), err
 }
 
 // Delete removes a key's value, and succeeds also if it has none. Retries never delete twice.
@@ -96,9 +125,9 @@ func (s *Store) DeleteIf(ctx context.Context, key string, expected Version) erro
 	if expected == "" {
 		return emptyRevision()
 	}
-	request := &pb.DeleteValueRequest{Store: s.name, Key: key, ExpectedRevision: string(expected)}
-	_, err := s.serviceFor(key).DeleteValue(ctx, request)
-	return certainIfMismatch(err)
+	request := &pb.DeleteValueRequest{Store: s.name, Key: key, ExpectedRevision: string(expected), RequestId: rand.Text()}
+	_, err := s.run(ctx, key, &pb.ValueOperation{Request: &pb.ValueOperation_Delete{Delete: request}})
+	return err
 }
 
 // emptyRevision refuses the zero Version, which the broker would take for no condition.

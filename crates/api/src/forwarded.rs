@@ -162,6 +162,7 @@ forward! {
         list_values "ListValues" (ListValuesRequest) -> ListValuesResponse;
     }
     streaming {
+        BatchValuesStream batch_values "BatchValues" (BatchValuesRequest) -> BatchValuesResponse;
         WatchValuesStream watch_values "WatchValues" (WatchValuesRequest) -> WatchValuesResponse;
     }
 }

@@ -10,6 +10,7 @@
 //! | `reader` | reads topics |
 //! | `metadata`, `changes` | shows the cluster map; commits changes of it, and writes the audit log |
 //! | `operations`, `permissions` | declares an operation; lists the permissions that each needs |
+//! | `batch` | runs the independent requests of one call |
 //! | `grpc` | gives a gRPC call its session, and counts it |
 //! | `principal` | holds the caller of a connection that authenticates once |
 //! | `guard`, `allowance` | rechecks the permissions of open streams, and applies quotas to their credit |
@@ -21,6 +22,7 @@
 
 mod allowance;
 mod appender;
+pub(crate) mod batch;
 pub(crate) mod broker;
 pub(crate) mod caller_limits;
 mod changes;

@@ -84,10 +84,10 @@ const AUDITED_ELSEWHERE: &[&str] =
 
 /// RPCs that leave no audit entry, because they only move messages or change nothing. An import is audited once, by
 /// `ImportMetadata`.
-const NOT_AUDITED: &str = "Acknowledge AppendToStream BatchCommitTransactions BatchSendRequests CommitTransaction \
-    DecodeMessages DeleteValue GatherReplies ImportBlob ImportGroupOffsets ImportPartition ModifyAckDeadline Nack \
-    PollSagaSteps Publish PublishBlob PublishStream Pull PutValue Reply ReportSagaStep SendRequest StartSaga Subscribe \
-    TakeSagaStep TestFilter TestRoute";
+const NOT_AUDITED: &str = "Acknowledge AppendToStream BatchCommitTransactions BatchSendRequests BatchValues \
+    CommitTransaction DecodeMessages DeleteValue GatherReplies ImportBlob ImportGroupOffsets ImportPartition \
+    ModifyAckDeadline Nack PollSagaSteps Publish PublishBlob PublishStream Pull PutValue Reply ReportSagaStep \
+    SendRequest StartSaga Subscribe TakeSagaStep TestFilter TestRoute";
 
 const READING_PREFIXES: [&str; 12] = [
     "Diagnose",

@@ -208,3 +208,24 @@ fn a_listing_by_revision_keeps_its_order_across_pages_at_every_node() {
         cluster.line("topic compact s --wait").ok();
     }
 }
+
+#[tokio::test]
+async fn concurrent_operations_share_calls_but_have_their_own_outcomes() {
+    let cluster = Cluster::start(1);
+    cluster.line("kv create s --partitions 2").ok();
+    let store = cluster.client().store("s");
+    let use_key = async |key: String| {
+        let revision = store.put_if(&key, key.clone(), Version::NONE).await.unwrap();
+        let entry = store.get(&key).await.unwrap().unwrap();
+        assert_eq!((&entry.value[..], entry.revision), (key.as_bytes(), revision));
+        let mismatch = store.put_if(&key, "", Version::NONE).await.unwrap_err();
+        assert_eq!(mismatch.current_version(), Some(revision));
+        store.delete_if(&key, revision).await.unwrap();
+        assert_eq!(store.get(&key).await.unwrap(), None);
+    };
+    let batches = || cluster.metric("quorate_rpcs_total{code=\"OK\",rpc=\"BatchValues\"}");
+    use_key("alone".to_owned()).await;
+    assert_eq!(batches(), 0);
+    futures::future::join_all((0..150).map(|key| use_key(key.to_string()))).await;
+    eventually("the batches have ended", || (batches() >= 2).then_some(()));
+}

@@ -1,5 +1,6 @@
 //! [`Store`]: values by key, in a topic that is keyed and compacted.
 
+mod batching;
 mod watch;
 
 pub use watch::{Change, Watch, WatchOptions};
@@ -8,13 +9,16 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::stream::{self, Stream, TryStreamExt as _};
 use quorate_proto::v1 as pb;
 use quorate_proto::v1::key_value_service_client::KeyValueServiceClient;
+use quorate_proto::v1::value_operation::Request;
+use quorate_proto::v1::value_result::Outcome;
 use quorate_types::{Executed, Reason};
 
 use crate::ANSWER_BYTES_MAX;
-use crate::call::{call, call_leader};
+use crate::call::{call, try_nodes};
 use crate::client::Client;
 use crate::error::{Cause, ClientError};
 use crate::retry::Deadline;
@@ -103,19 +107,11 @@ impl Store {
     /// `TOPIC_NOT_FOUND`; `TOPIC_NOT_KEYED` if the topic is no store.
     pub async fn get(&self, key: &str) -> Result<Option<Entry>, ClientError> {
         let request = pb::GetValueRequest { store: self.name.to_string(), key: key.to_owned() };
-        let router = self.client.router();
-        let partition = self.client.partition_of(&self.name, key);
-        let answered = call_leader(router, "GetValue", partition, self.deadline(), |channel| {
-            let request = request.clone();
-            let client = KeyValueServiceClient::new(channel);
-            Box::pin(async move { client.max_decoding_message_size(ANSWER_BYTES_MAX).get_value(request).await })
-        });
-        match answered.await.into_result() {
+        match self.run("GetValue", key, Request::Get(request)).await {
+            Ok(Outcome::Get(pb::GetValueResponse { entry: Some(entry) })) => entry.try_into().map(Some),
+            Ok(_) => Err(ClientError::new(Cause::Protocol, "an answer without a value")),
             Err(error) if error.is(Reason::ValueNotFound) => Ok(None),
-            response => {
-                let missing = || ClientError::new(Cause::Protocol, "an answer without a value");
-                response?.entry.ok_or_else(missing)?.try_into().map(Some)
-            }
+            Err(error) => Err(error),
         }
     }
 
@@ -145,13 +141,10 @@ impl Store {
             expected_revision: expected.into().to_string(),
             request_id: request_id(),
         };
-        let router = self.client.router();
-        let partition = self.client.partition_of(&self.name, key);
-        let answered = call_leader(router, "PutValue", partition, self.deadline(), |channel| {
-            let request = request.clone();
-            Box::pin(async move { KeyValueServiceClient::new(channel).put_value(request).await })
-        });
-        answered.await.into_result().map_err(certain_if_mismatch)?.revision.parse()
+        match self.run("PutValue", key, Request::Put(request)).await? {
+            Outcome::Put(response) => response.revision.parse(),
+            _ => Err(ClientError::new(Cause::Protocol, "an answer without a revision")),
+        }
     }
 
     /// Removes a key's value. Succeeds also if it has none.
@@ -173,13 +166,30 @@ impl Store {
             expected_revision: expected.into().to_string(),
             request_id: request_id(),
         };
+        self.run("DeleteValue", key, Request::Delete(request)).await.map(drop)
+    }
+
+    /// Runs an operation with retries. Its first attempt goes to the key's leader, and shares a call with others.
+    async fn run(&self, rpc: &'static str, key: &str, request: Request) -> Result<Outcome, ClientError> {
+        let operation = &pb::ValueOperation { request: Some(request) };
         let router = self.client.router();
         let partition = self.client.partition_of(&self.name, key);
-        let answered = call_leader(router, "DeleteValue", partition, self.deadline(), |channel| {
-            let request = request.clone();
-            Box::pin(async move { KeyValueServiceClient::new(channel).delete_value(request).await })
+        let batches = &router.value_batches;
+        let in_progress = batches.begin();
+        let mut may_batch = in_progress.is_concurrent;
+        let answered = try_nodes(router, rpc, partition, Deadline::after(router.retry().total), |address, channel| {
+            // Retries aren't batched: they have less time left than new operations.
+            let may_batch = std::mem::take(&mut may_batch);
+            async move {
+                let timeout = router.retry().attempt;
+                if may_batch && let Some(outcome) = batches.call(&address, timeout, || channel.clone(), operation).await
+                {
+                    return outcome;
+                }
+                batching::send_alone(channel, operation.clone()).boxed().await
+            }
         });
-        answered.await.into_result().map_err(certain_if_mismatch).map(drop)
+        answered.await.into_result().map_err(certain_if_mismatch)
     }
 
     /// Lists the entries whose keys begin with `prefix`, a page at a time and in no particular order. A key that is put
@@ -244,10 +254,6 @@ impl Store {
     /// As [`get`](Self::get).
     pub async fn open_watch(&self, prefix: &str, options: WatchOptions) -> Result<Watch, ClientError> {
         Watch::open(self, prefix, options).await
-    }
-
-    fn deadline(&self) -> Deadline {
-        Deadline::after(self.client.router().retry().total)
     }
 }
 

@@ -27,6 +27,7 @@ use tonic_prost::ProstCodec;
 const FOR_EVERY_KEY: &[&str] = &[
     "BatchCommitTransactions",
     "BatchSendRequests",
+    "BatchValues",
     "CommitTransaction",
     "DecideTransaction",
     "DeleteMessages",

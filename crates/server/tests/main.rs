@@ -53,4 +53,5 @@ mod subscriptions;
 mod three_nodes;
 mod transactions;
 mod upgrade;
+mod value_batches;
 mod watches;

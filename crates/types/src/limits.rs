@@ -185,7 +185,7 @@ pub const TRANSACTIONS_REMEMBERED: usize = 4_096;
 
 /// Maximum number of transactions in one `BatchCommitTransactions` call.
 pub const BATCHED_TRANSACTIONS_MAX: usize = 100;
-/// Maximum number of requests in one `BatchSendRequests` call.
+/// Maximum number of requests in one `BatchSendRequests` or `BatchValues` call.
 pub const BATCHED_REQUESTS_MAX: usize = 100;
 /// The default deduplication window, and the minimum time for which a transaction id is remembered: 10 minutes.
 pub const DEDUPLICATION_MS: u64 = 10 * 60 * 1_000;

@@ -424,10 +424,320 @@ func (*DeleteValueResponse) Descriptor() ([]byte, []int) {
 	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{6}
 }
 
+type BatchValuesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 100.
+	Operations    []*ValueOperation `protobuf:"bytes,1,rep,name=operations,proto3" json:"operations,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchValuesRequest) Reset() {
+	*x = BatchValuesRequest{}
+	mi := &file_quorate_v1_key_value_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchValuesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchValuesRequest) ProtoMessage() {}
+
+func (x *BatchValuesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_key_value_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchValuesRequest.ProtoReflect.Descriptor instead.
+func (*BatchValuesRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *BatchValuesRequest) GetOperations() []*ValueOperation {
+	if x != nil {
+		return x.Operations
+	}
+	return nil
+}
+
+type ValueOperation struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Types that are valid to be assigned to Request:
+	//
+	//	*ValueOperation_Get
+	//	*ValueOperation_Put
+	//	*ValueOperation_Delete
+	Request       isValueOperation_Request `protobuf_oneof:"request"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ValueOperation) Reset() {
+	*x = ValueOperation{}
+	mi := &file_quorate_v1_key_value_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ValueOperation) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ValueOperation) ProtoMessage() {}
+
+func (x *ValueOperation) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_key_value_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ValueOperation.ProtoReflect.Descriptor instead.
+func (*ValueOperation) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ValueOperation) GetRequest() isValueOperation_Request {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
+func (x *ValueOperation) GetGet() *GetValueRequest {
+	if x != nil {
+		if x, ok := x.Request.(*ValueOperation_Get); ok {
+			return x.Get
+		}
+	}
+	return nil
+}
+
+func (x *ValueOperation) GetPut() *PutValueRequest {
+	if x != nil {
+		if x, ok := x.Request.(*ValueOperation_Put); ok {
+			return x.Put
+		}
+	}
+	return nil
+}
+
+func (x *ValueOperation) GetDelete() *DeleteValueRequest {
+	if x != nil {
+		if x, ok := x.Request.(*ValueOperation_Delete); ok {
+			return x.Delete
+		}
+	}
+	return nil
+}
+
+type isValueOperation_Request interface {
+	isValueOperation_Request()
+}
+
+type ValueOperation_Get struct {
+	Get *GetValueRequest `protobuf:"bytes,1,opt,name=get,proto3,oneof"`
+}
+
+type ValueOperation_Put struct {
+	Put *PutValueRequest `protobuf:"bytes,2,opt,name=put,proto3,oneof"`
+}
+
+type ValueOperation_Delete struct {
+	Delete *DeleteValueRequest `protobuf:"bytes,3,opt,name=delete,proto3,oneof"`
+}
+
+func (*ValueOperation_Get) isValueOperation_Request() {}
+
+func (*ValueOperation_Put) isValueOperation_Request() {}
+
+func (*ValueOperation_Delete) isValueOperation_Request() {}
+
+type BatchValuesResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Results       []*ValueResult         `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchValuesResponse) Reset() {
+	*x = BatchValuesResponse{}
+	mi := &file_quorate_v1_key_value_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchValuesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchValuesResponse) ProtoMessage() {}
+
+func (x *BatchValuesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_key_value_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchValuesResponse.ProtoReflect.Descriptor instead.
+func (*BatchValuesResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *BatchValuesResponse) GetResults() []*ValueResult {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
+type ValueResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The position of the operation in the batch, from 0.
+	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	// Types that are valid to be assigned to Outcome:
+	//
+	//	*ValueResult_Get
+	//	*ValueResult_Put
+	//	*ValueResult_Delete
+	//	*ValueResult_Error
+	Outcome       isValueResult_Outcome `protobuf_oneof:"outcome"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ValueResult) Reset() {
+	*x = ValueResult{}
+	mi := &file_quorate_v1_key_value_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ValueResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ValueResult) ProtoMessage() {}
+
+func (x *ValueResult) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_key_value_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ValueResult.ProtoReflect.Descriptor instead.
+func (*ValueResult) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ValueResult) GetIndex() uint32 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *ValueResult) GetOutcome() isValueResult_Outcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return nil
+}
+
+func (x *ValueResult) GetGet() *GetValueResponse {
+	if x != nil {
+		if x, ok := x.Outcome.(*ValueResult_Get); ok {
+			return x.Get
+		}
+	}
+	return nil
+}
+
+func (x *ValueResult) GetPut() *PutValueResponse {
+	if x != nil {
+		if x, ok := x.Outcome.(*ValueResult_Put); ok {
+			return x.Put
+		}
+	}
+	return nil
+}
+
+func (x *ValueResult) GetDelete() *DeleteValueResponse {
+	if x != nil {
+		if x, ok := x.Outcome.(*ValueResult_Delete); ok {
+			return x.Delete
+		}
+	}
+	return nil
+}
+
+func (x *ValueResult) GetError() *PublishError {
+	if x != nil {
+		if x, ok := x.Outcome.(*ValueResult_Error); ok {
+			return x.Error
+		}
+	}
+	return nil
+}
+
+type isValueResult_Outcome interface {
+	isValueResult_Outcome()
+}
+
+type ValueResult_Get struct {
+	Get *GetValueResponse `protobuf:"bytes,2,opt,name=get,proto3,oneof"`
+}
+
+type ValueResult_Put struct {
+	Put *PutValueResponse `protobuf:"bytes,3,opt,name=put,proto3,oneof"`
+}
+
+type ValueResult_Delete struct {
+	Delete *DeleteValueResponse `protobuf:"bytes,4,opt,name=delete,proto3,oneof"`
+}
+
+type ValueResult_Error struct {
+	Error *PublishError `protobuf:"bytes,5,opt,name=error,proto3,oneof"`
+}
+
+func (*ValueResult_Get) isValueResult_Outcome() {}
+
+func (*ValueResult_Put) isValueResult_Outcome() {}
+
+func (*ValueResult_Delete) isValueResult_Outcome() {}
+
+func (*ValueResult_Error) isValueResult_Outcome() {}
+
 type ListValuesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Store string                 `protobuf:"bytes,1,opt,name=store,proto3" json:"store,omitempty"`
-	// Only the keys that begin with this. The call still reads the whole store.
+	// Only the keys that begin with this.
 	Prefix string `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// 1 to 1,000. Default 100. A page also ends at 1 MiB, and may be empty although more follow.
 	PageSize  uint32 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
@@ -443,7 +753,7 @@ type ListValuesRequest struct {
 
 func (x *ListValuesRequest) Reset() {
 	*x = ListValuesRequest{}
-	mi := &file_quorate_v1_key_value_proto_msgTypes[7]
+	mi := &file_quorate_v1_key_value_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -455,7 +765,7 @@ func (x *ListValuesRequest) String() string {
 func (*ListValuesRequest) ProtoMessage() {}
 
 func (x *ListValuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_key_value_proto_msgTypes[7]
+	mi := &file_quorate_v1_key_value_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -468,7 +778,7 @@ func (x *ListValuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListValuesRequest.ProtoReflect.Descriptor instead.
 func (*ListValuesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{7}
+	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListValuesRequest) GetStore() string {
@@ -524,7 +834,7 @@ type ListValuesResponse struct {
 
 func (x *ListValuesResponse) Reset() {
 	*x = ListValuesResponse{}
-	mi := &file_quorate_v1_key_value_proto_msgTypes[8]
+	mi := &file_quorate_v1_key_value_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -536,7 +846,7 @@ func (x *ListValuesResponse) String() string {
 func (*ListValuesResponse) ProtoMessage() {}
 
 func (x *ListValuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_key_value_proto_msgTypes[8]
+	mi := &file_quorate_v1_key_value_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -549,7 +859,7 @@ func (x *ListValuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListValuesResponse.ProtoReflect.Descriptor instead.
 func (*ListValuesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{8}
+	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListValuesResponse) GetEntries() []*KeyValue {
@@ -583,7 +893,7 @@ type WatchValuesRequest struct {
 
 func (x *WatchValuesRequest) Reset() {
 	*x = WatchValuesRequest{}
-	mi := &file_quorate_v1_key_value_proto_msgTypes[9]
+	mi := &file_quorate_v1_key_value_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -595,7 +905,7 @@ func (x *WatchValuesRequest) String() string {
 func (*WatchValuesRequest) ProtoMessage() {}
 
 func (x *WatchValuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_key_value_proto_msgTypes[9]
+	mi := &file_quorate_v1_key_value_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -608,7 +918,7 @@ func (x *WatchValuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchValuesRequest.ProtoReflect.Descriptor instead.
 func (*WatchValuesRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{9}
+	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *WatchValuesRequest) GetStore() string {
@@ -662,7 +972,7 @@ type WatchValuesResponse struct {
 
 func (x *WatchValuesResponse) Reset() {
 	*x = WatchValuesResponse{}
-	mi := &file_quorate_v1_key_value_proto_msgTypes[10]
+	mi := &file_quorate_v1_key_value_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -674,7 +984,7 @@ func (x *WatchValuesResponse) String() string {
 func (*WatchValuesResponse) ProtoMessage() {}
 
 func (x *WatchValuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_key_value_proto_msgTypes[10]
+	mi := &file_quorate_v1_key_value_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -687,7 +997,7 @@ func (x *WatchValuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchValuesResponse.ProtoReflect.Descriptor instead.
 func (*WatchValuesResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{10}
+	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *WatchValuesResponse) GetChanges() []*KeyValue {
@@ -735,7 +1045,7 @@ type WatchPosition struct {
 
 func (x *WatchPosition) Reset() {
 	*x = WatchPosition{}
-	mi := &file_quorate_v1_key_value_proto_msgTypes[11]
+	mi := &file_quorate_v1_key_value_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -747,7 +1057,7 @@ func (x *WatchPosition) String() string {
 func (*WatchPosition) ProtoMessage() {}
 
 func (x *WatchPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_key_value_proto_msgTypes[11]
+	mi := &file_quorate_v1_key_value_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -760,7 +1070,7 @@ func (x *WatchPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchPosition.ProtoReflect.Descriptor instead.
 func (*WatchPosition) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{11}
+	return file_quorate_v1_key_value_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *WatchPosition) GetPartition() uint32 {
@@ -803,7 +1113,7 @@ var File_quorate_v1_key_value_proto protoreflect.FileDescriptor
 const file_quorate_v1_key_value_proto_rawDesc = "" +
 	"\n" +
 	"\x1aquorate/v1/key_value.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xa5\x01\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aquorate/v1/publisher.proto\"\xa5\x01\n" +
 	"\bKeyValue\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x1a\n" +
@@ -831,7 +1141,25 @@ const file_quorate_v1_key_value_proto_rawDesc = "" +
 	"\x11expected_revision\x18\x03 \x01(\tR\x10expectedRevision\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x04 \x01(\tR\trequestId\"\x15\n" +
-	"\x13DeleteValueResponse\"\xbb\x01\n" +
+	"\x13DeleteValueResponse\"P\n" +
+	"\x12BatchValuesRequest\x12:\n" +
+	"\n" +
+	"operations\x18\x01 \x03(\v2\x1a.quorate.v1.ValueOperationR\n" +
+	"operations\"\xb7\x01\n" +
+	"\x0eValueOperation\x12/\n" +
+	"\x03get\x18\x01 \x01(\v2\x1b.quorate.v1.GetValueRequestH\x00R\x03get\x12/\n" +
+	"\x03put\x18\x02 \x01(\v2\x1b.quorate.v1.PutValueRequestH\x00R\x03put\x128\n" +
+	"\x06delete\x18\x03 \x01(\v2\x1e.quorate.v1.DeleteValueRequestH\x00R\x06deleteB\t\n" +
+	"\arequest\"H\n" +
+	"\x13BatchValuesResponse\x121\n" +
+	"\aresults\x18\x01 \x03(\v2\x17.quorate.v1.ValueResultR\aresults\"\xff\x01\n" +
+	"\vValueResult\x12\x14\n" +
+	"\x05index\x18\x01 \x01(\rR\x05index\x120\n" +
+	"\x03get\x18\x02 \x01(\v2\x1c.quorate.v1.GetValueResponseH\x00R\x03get\x120\n" +
+	"\x03put\x18\x03 \x01(\v2\x1c.quorate.v1.PutValueResponseH\x00R\x03put\x129\n" +
+	"\x06delete\x18\x04 \x01(\v2\x1f.quorate.v1.DeleteValueResponseH\x00R\x06delete\x120\n" +
+	"\x05error\x18\x05 \x01(\v2\x18.quorate.v1.PublishErrorH\x00R\x05errorB\t\n" +
+	"\aoutcome\"\xbb\x01\n" +
 	"\x11ListValuesRequest\x12\x14\n" +
 	"\x05store\x18\x01 \x01(\tR\x05store\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x12\x1b\n" +
@@ -861,11 +1189,12 @@ const file_quorate_v1_key_value_proto_rawDesc = "" +
 	"nextOffset\x12)\n" +
 	"\x10compacted_offset\x18\x03 \x01(\x04R\x0fcompactedOffset\x12\x19\n" +
 	"\btopic_id\x18\x04 \x01(\x04R\atopicId\x12\x18\n" +
-	"\ahistory\x18\x05 \x01(\x06R\ahistory2\xd8\x04\n" +
+	"\ahistory\x18\x05 \x01(\x06R\ahistory2\xc7\x05\n" +
 	"\x0fKeyValueService\x12n\n" +
 	"\bGetValue\x12\x1b.quorate.v1.GetValueRequest\x1a\x1c.quorate.v1.GetValueResponse\"'\x82\xd3\xe4\x93\x02!\x12\x1f/v1/stores/{store}/values/{key}\x12q\n" +
 	"\bPutValue\x12\x1b.quorate.v1.PutValueRequest\x1a\x1c.quorate.v1.PutValueResponse\"*\x82\xd3\xe4\x93\x02$:\x01*\"\x1f/v1/stores/{store}/values/{key}\x12w\n" +
-	"\vDeleteValue\x12\x1e.quorate.v1.DeleteValueRequest\x1a\x1f.quorate.v1.DeleteValueResponse\"'\x82\xd3\xe4\x93\x02!*\x1f/v1/stores/{store}/values/{key}\x12n\n" +
+	"\vDeleteValue\x12\x1e.quorate.v1.DeleteValueRequest\x1a\x1f.quorate.v1.DeleteValueResponse\"'\x82\xd3\xe4\x93\x02!*\x1f/v1/stores/{store}/values/{key}\x12m\n" +
+	"\vBatchValues\x12\x1e.quorate.v1.BatchValuesRequest\x1a\x1f.quorate.v1.BatchValuesResponse\"\x1b\x82\xd3\xe4\x93\x02\x15:\x01*\"\x10/v1/values:batch0\x01\x12n\n" +
 	"\n" +
 	"ListValues\x12\x1d.quorate.v1.ListValuesRequest\x1a\x1e.quorate.v1.ListValuesResponse\"!\x82\xd3\xe4\x93\x02\x1b\x12\x19/v1/stores/{store}/values\x12y\n" +
 	"\vWatchValues\x12\x1e.quorate.v1.WatchValuesRequest\x1a\x1f.quorate.v1.WatchValuesResponse\"'\x82\xd3\xe4\x93\x02!\x12\x1f/v1/stores/{store}/values:watch0\x01BK\n" +
@@ -883,7 +1212,7 @@ func file_quorate_v1_key_value_proto_rawDescGZIP() []byte {
 	return file_quorate_v1_key_value_proto_rawDescData
 }
 
-var file_quorate_v1_key_value_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_quorate_v1_key_value_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_quorate_v1_key_value_proto_goTypes = []any{
 	(*KeyValue)(nil),              // 0: quorate.v1.KeyValue
 	(*GetValueRequest)(nil),       // 1: quorate.v1.GetValueRequest
@@ -892,35 +1221,51 @@ var file_quorate_v1_key_value_proto_goTypes = []any{
 	(*PutValueResponse)(nil),      // 4: quorate.v1.PutValueResponse
 	(*DeleteValueRequest)(nil),    // 5: quorate.v1.DeleteValueRequest
 	(*DeleteValueResponse)(nil),   // 6: quorate.v1.DeleteValueResponse
-	(*ListValuesRequest)(nil),     // 7: quorate.v1.ListValuesRequest
-	(*ListValuesResponse)(nil),    // 8: quorate.v1.ListValuesResponse
-	(*WatchValuesRequest)(nil),    // 9: quorate.v1.WatchValuesRequest
-	(*WatchValuesResponse)(nil),   // 10: quorate.v1.WatchValuesResponse
-	(*WatchPosition)(nil),         // 11: quorate.v1.WatchPosition
-	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
+	(*BatchValuesRequest)(nil),    // 7: quorate.v1.BatchValuesRequest
+	(*ValueOperation)(nil),        // 8: quorate.v1.ValueOperation
+	(*BatchValuesResponse)(nil),   // 9: quorate.v1.BatchValuesResponse
+	(*ValueResult)(nil),           // 10: quorate.v1.ValueResult
+	(*ListValuesRequest)(nil),     // 11: quorate.v1.ListValuesRequest
+	(*ListValuesResponse)(nil),    // 12: quorate.v1.ListValuesResponse
+	(*WatchValuesRequest)(nil),    // 13: quorate.v1.WatchValuesRequest
+	(*WatchValuesResponse)(nil),   // 14: quorate.v1.WatchValuesResponse
+	(*WatchPosition)(nil),         // 15: quorate.v1.WatchPosition
+	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
+	(*PublishError)(nil),          // 17: quorate.v1.PublishError
 }
 var file_quorate_v1_key_value_proto_depIdxs = []int32{
-	12, // 0: quorate.v1.KeyValue.update_time:type_name -> google.protobuf.Timestamp
+	16, // 0: quorate.v1.KeyValue.update_time:type_name -> google.protobuf.Timestamp
 	0,  // 1: quorate.v1.GetValueResponse.entry:type_name -> quorate.v1.KeyValue
-	0,  // 2: quorate.v1.ListValuesResponse.entries:type_name -> quorate.v1.KeyValue
-	11, // 3: quorate.v1.WatchValuesRequest.positions:type_name -> quorate.v1.WatchPosition
-	0,  // 4: quorate.v1.WatchValuesResponse.changes:type_name -> quorate.v1.KeyValue
-	11, // 5: quorate.v1.WatchValuesResponse.positions:type_name -> quorate.v1.WatchPosition
-	1,  // 6: quorate.v1.KeyValueService.GetValue:input_type -> quorate.v1.GetValueRequest
-	3,  // 7: quorate.v1.KeyValueService.PutValue:input_type -> quorate.v1.PutValueRequest
-	5,  // 8: quorate.v1.KeyValueService.DeleteValue:input_type -> quorate.v1.DeleteValueRequest
-	7,  // 9: quorate.v1.KeyValueService.ListValues:input_type -> quorate.v1.ListValuesRequest
-	9,  // 10: quorate.v1.KeyValueService.WatchValues:input_type -> quorate.v1.WatchValuesRequest
-	2,  // 11: quorate.v1.KeyValueService.GetValue:output_type -> quorate.v1.GetValueResponse
-	4,  // 12: quorate.v1.KeyValueService.PutValue:output_type -> quorate.v1.PutValueResponse
-	6,  // 13: quorate.v1.KeyValueService.DeleteValue:output_type -> quorate.v1.DeleteValueResponse
-	8,  // 14: quorate.v1.KeyValueService.ListValues:output_type -> quorate.v1.ListValuesResponse
-	10, // 15: quorate.v1.KeyValueService.WatchValues:output_type -> quorate.v1.WatchValuesResponse
-	11, // [11:16] is the sub-list for method output_type
-	6,  // [6:11] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	8,  // 2: quorate.v1.BatchValuesRequest.operations:type_name -> quorate.v1.ValueOperation
+	1,  // 3: quorate.v1.ValueOperation.get:type_name -> quorate.v1.GetValueRequest
+	3,  // 4: quorate.v1.ValueOperation.put:type_name -> quorate.v1.PutValueRequest
+	5,  // 5: quorate.v1.ValueOperation.delete:type_name -> quorate.v1.DeleteValueRequest
+	10, // 6: quorate.v1.BatchValuesResponse.results:type_name -> quorate.v1.ValueResult
+	2,  // 7: quorate.v1.ValueResult.get:type_name -> quorate.v1.GetValueResponse
+	4,  // 8: quorate.v1.ValueResult.put:type_name -> quorate.v1.PutValueResponse
+	6,  // 9: quorate.v1.ValueResult.delete:type_name -> quorate.v1.DeleteValueResponse
+	17, // 10: quorate.v1.ValueResult.error:type_name -> quorate.v1.PublishError
+	0,  // 11: quorate.v1.ListValuesResponse.entries:type_name -> quorate.v1.KeyValue
+	15, // 12: quorate.v1.WatchValuesRequest.positions:type_name -> quorate.v1.WatchPosition
+	0,  // 13: quorate.v1.WatchValuesResponse.changes:type_name -> quorate.v1.KeyValue
+	15, // 14: quorate.v1.WatchValuesResponse.positions:type_name -> quorate.v1.WatchPosition
+	1,  // 15: quorate.v1.KeyValueService.GetValue:input_type -> quorate.v1.GetValueRequest
+	3,  // 16: quorate.v1.KeyValueService.PutValue:input_type -> quorate.v1.PutValueRequest
+	5,  // 17: quorate.v1.KeyValueService.DeleteValue:input_type -> quorate.v1.DeleteValueRequest
+	7,  // 18: quorate.v1.KeyValueService.BatchValues:input_type -> quorate.v1.BatchValuesRequest
+	11, // 19: quorate.v1.KeyValueService.ListValues:input_type -> quorate.v1.ListValuesRequest
+	13, // 20: quorate.v1.KeyValueService.WatchValues:input_type -> quorate.v1.WatchValuesRequest
+	2,  // 21: quorate.v1.KeyValueService.GetValue:output_type -> quorate.v1.GetValueResponse
+	4,  // 22: quorate.v1.KeyValueService.PutValue:output_type -> quorate.v1.PutValueResponse
+	6,  // 23: quorate.v1.KeyValueService.DeleteValue:output_type -> quorate.v1.DeleteValueResponse
+	9,  // 24: quorate.v1.KeyValueService.BatchValues:output_type -> quorate.v1.BatchValuesResponse
+	12, // 25: quorate.v1.KeyValueService.ListValues:output_type -> quorate.v1.ListValuesResponse
+	14, // 26: quorate.v1.KeyValueService.WatchValues:output_type -> quorate.v1.WatchValuesResponse
+	21, // [21:27] is the sub-list for method output_type
+	15, // [15:21] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_key_value_proto_init() }
@@ -928,13 +1273,25 @@ func file_quorate_v1_key_value_proto_init() {
 	if File_quorate_v1_key_value_proto != nil {
 		return
 	}
+	file_quorate_v1_publisher_proto_init()
+	file_quorate_v1_key_value_proto_msgTypes[8].OneofWrappers = []any{
+		(*ValueOperation_Get)(nil),
+		(*ValueOperation_Put)(nil),
+		(*ValueOperation_Delete)(nil),
+	}
+	file_quorate_v1_key_value_proto_msgTypes[10].OneofWrappers = []any{
+		(*ValueResult_Get)(nil),
+		(*ValueResult_Put)(nil),
+		(*ValueResult_Delete)(nil),
+		(*ValueResult_Error)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_key_value_proto_rawDesc), len(file_quorate_v1_key_value_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

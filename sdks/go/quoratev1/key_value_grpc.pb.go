@@ -22,6 +22,7 @@ const (
 	KeyValueService_GetValue_FullMethodName    = "/quorate.v1.KeyValueService/GetValue"
 	KeyValueService_PutValue_FullMethodName    = "/quorate.v1.KeyValueService/PutValue"
 	KeyValueService_DeleteValue_FullMethodName = "/quorate.v1.KeyValueService/DeleteValue"
+	KeyValueService_BatchValues_FullMethodName = "/quorate.v1.KeyValueService/BatchValues"
 	KeyValueService_ListValues_FullMethodName  = "/quorate.v1.KeyValueService/ListValues"
 	KeyValueService_WatchValues_FullMethodName = "/quorate.v1.KeyValueService/WatchValues"
 )
@@ -41,6 +42,9 @@ type KeyValueServiceClient interface {
 	PutValue(ctx context.Context, in *PutValueRequest, opts ...grpc.CallOption) (*PutValueResponse, error)
 	// Succeeds also if the key has no value, unless a revision is expected.
 	DeleteValue(ctx context.Context, in *DeleteValueRequest, opts ...grpc.CallOption) (*DeleteValueResponse, error)
+	// Runs several gets, puts and deletes, at less cost than a call for each. They are independent and run concurrently,
+	// and each result is sent as soon as it is known. One that has no result when the stream ends may have been executed.
+	BatchValues(ctx context.Context, in *BatchValuesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BatchValuesResponse], error)
 	// Lists the current values by partition. A key that has a value during all pages is listed once. It may be listed
 	// again if the leader changes in a cluster with encrypted directories.
 	ListValues(ctx context.Context, in *ListValuesRequest, opts ...grpc.CallOption) (*ListValuesResponse, error)
@@ -88,6 +92,25 @@ func (c *keyValueServiceClient) DeleteValue(ctx context.Context, in *DeleteValue
 	return out, nil
 }
 
+func (c *keyValueServiceClient) BatchValues(ctx context.Context, in *BatchValuesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BatchValuesResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &KeyValueService_ServiceDesc.Streams[0], KeyValueService_BatchValues_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[BatchValuesRequest, BatchValuesResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type KeyValueService_BatchValuesClient = grpc.ServerStreamingClient[BatchValuesResponse]
+
 func (c *keyValueServiceClient) ListValues(ctx context.Context, in *ListValuesRequest, opts ...grpc.CallOption) (*ListValuesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListValuesResponse)
@@ -100,7 +123,7 @@ func (c *keyValueServiceClient) ListValues(ctx context.Context, in *ListValuesRe
 
 func (c *keyValueServiceClient) WatchValues(ctx context.Context, in *WatchValuesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchValuesResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &KeyValueService_ServiceDesc.Streams[0], KeyValueService_WatchValues_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &KeyValueService_ServiceDesc.Streams[1], KeyValueService_WatchValues_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -132,6 +155,9 @@ type KeyValueServiceServer interface {
 	PutValue(context.Context, *PutValueRequest) (*PutValueResponse, error)
 	// Succeeds also if the key has no value, unless a revision is expected.
 	DeleteValue(context.Context, *DeleteValueRequest) (*DeleteValueResponse, error)
+	// Runs several gets, puts and deletes, at less cost than a call for each. They are independent and run concurrently,
+	// and each result is sent as soon as it is known. One that has no result when the stream ends may have been executed.
+	BatchValues(*BatchValuesRequest, grpc.ServerStreamingServer[BatchValuesResponse]) error
 	// Lists the current values by partition. A key that has a value during all pages is listed once. It may be listed
 	// again if the leader changes in a cluster with encrypted directories.
 	ListValues(context.Context, *ListValuesRequest) (*ListValuesResponse, error)
@@ -157,6 +183,9 @@ func (UnimplementedKeyValueServiceServer) PutValue(context.Context, *PutValueReq
 }
 func (UnimplementedKeyValueServiceServer) DeleteValue(context.Context, *DeleteValueRequest) (*DeleteValueResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteValue not implemented")
+}
+func (UnimplementedKeyValueServiceServer) BatchValues(*BatchValuesRequest, grpc.ServerStreamingServer[BatchValuesResponse]) error {
+	return status.Error(codes.Unimplemented, "method BatchValues not implemented")
 }
 func (UnimplementedKeyValueServiceServer) ListValues(context.Context, *ListValuesRequest) (*ListValuesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListValues not implemented")
@@ -239,6 +268,17 @@ func _KeyValueService_DeleteValue_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _KeyValueService_BatchValues_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(BatchValuesRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(KeyValueServiceServer).BatchValues(m, &grpc.GenericServerStream[BatchValuesRequest, BatchValuesResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type KeyValueService_BatchValuesServer = grpc.ServerStreamingServer[BatchValuesResponse]
+
 func _KeyValueService_ListValues_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListValuesRequest)
 	if err := dec(in); err != nil {
@@ -293,6 +333,11 @@ var KeyValueService_ServiceDesc = grpc.ServiceDesc{
 		},
 	},
 	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "BatchValues",
+			Handler:       _KeyValueService_BatchValues_Handler,
+			ServerStreams: true,
+		},
 		{
 			StreamName:    "WatchValues",
 			Handler:       _KeyValueService_WatchValues_Handler,

@@ -1,6 +1,8 @@
 //! `KeyValueService`. A store is a topic that is keyed and compacted. Each key is an event stream in that topic, and
 //! the stream's last event is the key's value.
 
+mod batch;
+pub(crate) mod engine;
 mod list;
 mod watch;
 

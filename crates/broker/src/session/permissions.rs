@@ -88,6 +88,8 @@ governed! {
     GetValueRequest (READS) |it, needs| needs.on(P::TopicsRead, &it.store);
     PutValueRequest (PUBLISHES) |it, needs| needs.on(P::TopicsPublish, &it.store);
     DeleteValueRequest (PUBLISHES) (FREES) |it, needs| needs.on(P::TopicsPublish, &it.store);
+    // Each of its operations is admitted as a single call.
+    BatchValuesRequest (EXEMPT) |_it, _needs| ();
     ListValuesRequest (READS) |it, needs| needs.on(P::TopicsRead, &it.store);
     WatchValuesRequest (READS) (LASTS) |it, needs| needs.on(P::TopicsRead, &it.store);
     DeleteTopicRequest |it, needs| needs.on(P::TopicsDelete, &it.name);

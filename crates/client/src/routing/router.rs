@@ -79,6 +79,7 @@ pub(crate) struct Router {
     /// For each request name, the node whose replier answered last.
     repliers: Mutex<BTreeMap<String, NodeId>>,
     pub(crate) request_batches: Arc<Batches<pb::SendRequestRequest>>,
+    pub(crate) value_batches: Arc<Batches<pb::ValueOperation>>,
     /// Notified when a watcher leaves its seed node.
     left: Notify,
     stale: Arc<Notify>,
@@ -111,6 +112,7 @@ impl Router {
             seeds: Mutex::default(),
             repliers: Mutex::default(),
             request_batches: Arc::new(Batches::new()),
+            value_batches: Arc::new(Batches::new()),
             left: Notify::new(),
             stale: Arc::clone(&stale),
             is_identified: watch::Sender::new(false),

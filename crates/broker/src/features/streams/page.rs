@@ -26,7 +26,8 @@ impl Stream<'_> {
         after: Option<Offset>,
         only_last: bool,
     ) -> Result<v1::ReadStreamResponse, ApiError> {
-        group.read_barrier().await.map_err(|error| ApiError::from_barrier(error, &self.partition.label()))?;
+        let passed = session.broker.transactions.barriers.pass(group).await;
+        passed.map_err(|error| ApiError::from_barrier(error, &self.partition.label()))?;
         loop {
             let generation = group.generation();
             let page = self.read_page(session, group, after, only_last).await;
@@ -82,7 +83,8 @@ impl Stream<'_> {
             tokio::task::consume_budget().await;
         }
         let more = rows.last().map(|row| row.offset) > reached;
-        if !more {
+        // Puts to a store don't use the cached versions.
+        if !more && !session.cluster.map.current().is_store(partition.id.topic) {
             session.broker.transactions.commits.versions.note(group.id(), self.hash(), reached, end);
         }
         let trimmed = after.map_or(Offset::ZERO, Offset::next) < group.progress().borrow().log_start;

@@ -23,39 +23,50 @@ _sym_db = _symbol_database.Default()
 
 
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
+google_dot_protobuf_dot_timestamp__pb2.DESCRIPTOR
+from quorate.v1 import publisher_pb2 as quorate_dot_v1_dot_publisher__pb2
+quorate_dot_v1_dot_publisher__pb2.DESCRIPTOR
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aquorate/v1/key_value.proto\x12\nquorate.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xa5\x01\n\x08KeyValue\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x0cR\x05value\x12\x1a\n\x08revision\x18\x03 \x01(\tR\x08revision\x12;\n\x0bupdate_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\nupdateTime\x12\x18\n\x07\x64\x65leted\x18\x05 \x01(\x08R\x07\x64\x65leted\"9\n\x0fGetValueRequest\x12\x14\n\x05store\x18\x01 \x01(\tR\x05store\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\">\n\x10GetValueResponse\x12*\n\x05\x65ntry\x18\x01 \x01(\x0b\x32\x14.quorate.v1.KeyValueR\x05\x65ntry\"\x9b\x01\n\x0fPutValueRequest\x12\x14\n\x05store\x18\x01 \x01(\tR\x05store\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n\x05value\x18\x03 \x01(\x0cR\x05value\x12+\n\x11\x65xpected_revision\x18\x04 \x01(\tR\x10\x65xpectedRevision\x12\x1d\n\nrequest_id\x18\x05 \x01(\tR\trequestId\".\n\x10PutValueResponse\x12\x1a\n\x08revision\x18\x01 \x01(\tR\x08revision\"\x88\x01\n\x12\x44\x65leteValueRequest\x12\x14\n\x05store\x18\x01 \x01(\tR\x05store\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12+\n\x11\x65xpected_revision\x18\x03 \x01(\tR\x10\x65xpectedRevision\x12\x1d\n\nrequest_id\x18\x04 \x01(\tR\trequestId\"\x15\n\x13\x44\x65leteValueResponse\"\xbb\x01\n\x11ListValuesRequest\x12\x14\n\x05store\x18\x01 \x01(\tR\x05store\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix\x12\x1b\n\tpage_size\x18\x03 \x01(\rR\x08pageSize\x12\x1d\n\npage_token\x18\x04 \x01(\tR\tpageToken\x12\x1b\n\tkeys_only\x18\x05 \x01(\x08R\x08keysOnly\x12\x1f\n\x0b\x62y_revision\x18\x06 \x01(\x08R\nbyRevision\"l\n\x12ListValuesResponse\x12.\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x14.quorate.v1.KeyValueR\x07\x65ntries\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb9\x01\n\x12WatchValuesRequest\x12\x14\n\x05store\x18\x01 \x01(\tR\x05store\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix\x12\x19\n\x08only_new\x18\x03 \x01(\x08R\x07onlyNew\x12\x37\n\tpositions\x18\x04 \x03(\x0b\x32\x19.quorate.v1.WatchPositionR\tpositions\x12!\n\x0cresume_token\x18\x05 \x01(\tR\x0bresumeToken\"\xbe\x01\n\x13WatchValuesResponse\x12.\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x14.quorate.v1.KeyValueR\x07\x63hanges\x12\x37\n\tpositions\x18\x02 \x03(\x0b\x32\x19.quorate.v1.WatchPositionR\tpositions\x12\x1b\n\tcaught_up\x18\x03 \x01(\x08R\x08\x63\x61ughtUp\x12!\n\x0cresume_token\x18\x04 \x01(\tR\x0bresumeToken\"\xae\x01\n\rWatchPosition\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n\x0bnext_offset\x18\x02 \x01(\x04R\nnextOffset\x12)\n\x10\x63ompacted_offset\x18\x03 \x01(\x04R\x0f\x63ompactedOffset\x12\x19\n\x08topic_id\x18\x04 \x01(\x04R\x07topicId\x12\x18\n\x07history\x18\x05 \x01(\x06R\x07history2\x8e\x03\n\x0fKeyValueService\x12\x45\n\x08GetValue\x12\x1b.quorate.v1.GetValueRequest\x1a\x1c.quorate.v1.GetValueResponse\x12\x45\n\x08PutValue\x12\x1b.quorate.v1.PutValueRequest\x1a\x1c.quorate.v1.PutValueResponse\x12N\n\x0b\x44\x65leteValue\x12\x1e.quorate.v1.DeleteValueRequest\x1a\x1f.quorate.v1.DeleteValueResponse\x12K\n\nListValues\x12\x1d.quorate.v1.ListValuesRequest\x1a\x1e.quorate.v1.ListValuesResponse\x12P\n\x0bWatchValues\x12\x1e.quorate.v1.WatchValuesRequest\x1a\x1f.quorate.v1.WatchValuesResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aquorate/v1/key_value.proto\x12\nquorate.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aquorate/v1/publisher.proto\"\xa5\x01\n\x08KeyValue\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\x0cR\x05value\x12\x1a\n\x08revision\x18\x03 \x01(\tR\x08revision\x12;\n\x0bupdate_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\nupdateTime\x12\x18\n\x07\x64\x65leted\x18\x05 \x01(\x08R\x07\x64\x65leted\"9\n\x0fGetValueRequest\x12\x14\n\x05store\x18\x01 \x01(\tR\x05store\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\">\n\x10GetValueResponse\x12*\n\x05\x65ntry\x18\x01 \x01(\x0b\x32\x14.quorate.v1.KeyValueR\x05\x65ntry\"\x9b\x01\n\x0fPutValueRequest\x12\x14\n\x05store\x18\x01 \x01(\tR\x05store\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n\x05value\x18\x03 \x01(\x0cR\x05value\x12+\n\x11\x65xpected_revision\x18\x04 \x01(\tR\x10\x65xpectedRevision\x12\x1d\n\nrequest_id\x18\x05 \x01(\tR\trequestId\".\n\x10PutValueResponse\x12\x1a\n\x08revision\x18\x01 \x01(\tR\x08revision\"\x88\x01\n\x12\x44\x65leteValueRequest\x12\x14\n\x05store\x18\x01 \x01(\tR\x05store\x12\x10\n\x03key\x18\x02 \x01(\tR\x03key\x12+\n\x11\x65xpected_revision\x18\x03 \x01(\tR\x10\x65xpectedRevision\x12\x1d\n\nrequest_id\x18\x04 \x01(\tR\trequestId\"\x15\n\x13\x44\x65leteValueResponse\"P\n\x12\x42\x61tchValuesRequest\x12:\n\noperations\x18\x01 \x03(\x0b\x32\x1a.quorate.v1.ValueOperationR\noperations\"\xb7\x01\n\x0eValueOperation\x12/\n\x03get\x18\x01 \x01(\x0b\x32\x1b.quorate.v1.GetValueRequestH\x00R\x03get\x12/\n\x03put\x18\x02 \x01(\x0b\x32\x1b.quorate.v1.PutValueRequestH\x00R\x03put\x12\x38\n\x06\x64\x65lete\x18\x03 \x01(\x0b\x32\x1e.quorate.v1.DeleteValueRequestH\x00R\x06\x64\x65leteB\t\n\x07request\"H\n\x13\x42\x61tchValuesResponse\x12\x31\n\x07results\x18\x01 \x03(\x0b\x32\x17.quorate.v1.ValueResultR\x07results\"\xff\x01\n\x0bValueResult\x12\x14\n\x05index\x18\x01 \x01(\rR\x05index\x12\x30\n\x03get\x18\x02 \x01(\x0b\x32\x1c.quorate.v1.GetValueResponseH\x00R\x03get\x12\x30\n\x03put\x18\x03 \x01(\x0b\x32\x1c.quorate.v1.PutValueResponseH\x00R\x03put\x12\x39\n\x06\x64\x65lete\x18\x04 \x01(\x0b\x32\x1f.quorate.v1.DeleteValueResponseH\x00R\x06\x64\x65lete\x12\x30\n\x05\x65rror\x18\x05 \x01(\x0b\x32\x18.quorate.v1.PublishErrorH\x00R\x05\x65rrorB\t\n\x07outcome\"\xbb\x01\n\x11ListValuesRequest\x12\x14\n\x05store\x18\x01 \x01(\tR\x05store\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix\x12\x1b\n\tpage_size\x18\x03 \x01(\rR\x08pageSize\x12\x1d\n\npage_token\x18\x04 \x01(\tR\tpageToken\x12\x1b\n\tkeys_only\x18\x05 \x01(\x08R\x08keysOnly\x12\x1f\n\x0b\x62y_revision\x18\x06 \x01(\x08R\nbyRevision\"l\n\x12ListValuesResponse\x12.\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x14.quorate.v1.KeyValueR\x07\x65ntries\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb9\x01\n\x12WatchValuesRequest\x12\x14\n\x05store\x18\x01 \x01(\tR\x05store\x12\x16\n\x06prefix\x18\x02 \x01(\tR\x06prefix\x12\x19\n\x08only_new\x18\x03 \x01(\x08R\x07onlyNew\x12\x37\n\tpositions\x18\x04 \x03(\x0b\x32\x19.quorate.v1.WatchPositionR\tpositions\x12!\n\x0cresume_token\x18\x05 \x01(\tR\x0bresumeToken\"\xbe\x01\n\x13WatchValuesResponse\x12.\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x14.quorate.v1.KeyValueR\x07\x63hanges\x12\x37\n\tpositions\x18\x02 \x03(\x0b\x32\x19.quorate.v1.WatchPositionR\tpositions\x12\x1b\n\tcaught_up\x18\x03 \x01(\x08R\x08\x63\x61ughtUp\x12!\n\x0cresume_token\x18\x04 \x01(\tR\x0bresumeToken\"\xae\x01\n\rWatchPosition\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n\x0bnext_offset\x18\x02 \x01(\x04R\nnextOffset\x12)\n\x10\x63ompacted_offset\x18\x03 \x01(\x04R\x0f\x63ompactedOffset\x12\x19\n\x08topic_id\x18\x04 \x01(\x04R\x07topicId\x12\x18\n\x07history\x18\x05 \x01(\x06R\x07history2\xe0\x03\n\x0fKeyValueService\x12\x45\n\x08GetValue\x12\x1b.quorate.v1.GetValueRequest\x1a\x1c.quorate.v1.GetValueResponse\x12\x45\n\x08PutValue\x12\x1b.quorate.v1.PutValueRequest\x1a\x1c.quorate.v1.PutValueResponse\x12N\n\x0b\x44\x65leteValue\x12\x1e.quorate.v1.DeleteValueRequest\x1a\x1f.quorate.v1.DeleteValueResponse\x12P\n\x0b\x42\x61tchValues\x12\x1e.quorate.v1.BatchValuesRequest\x1a\x1f.quorate.v1.BatchValuesResponse0\x01\x12K\n\nListValues\x12\x1d.quorate.v1.ListValuesRequest\x1a\x1e.quorate.v1.ListValuesResponse\x12P\n\x0bWatchValues\x12\x1e.quorate.v1.WatchValuesRequest\x1a\x1f.quorate.v1.WatchValuesResponse0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorate.v1.key_value_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_KEYVALUE']._serialized_start=76
-  _globals['_KEYVALUE']._serialized_end=241
-  _globals['_GETVALUEREQUEST']._serialized_start=243
-  _globals['_GETVALUEREQUEST']._serialized_end=300
-  _globals['_GETVALUERESPONSE']._serialized_start=302
-  _globals['_GETVALUERESPONSE']._serialized_end=364
-  _globals['_PUTVALUEREQUEST']._serialized_start=367
-  _globals['_PUTVALUEREQUEST']._serialized_end=522
-  _globals['_PUTVALUERESPONSE']._serialized_start=524
-  _globals['_PUTVALUERESPONSE']._serialized_end=570
-  _globals['_DELETEVALUEREQUEST']._serialized_start=573
-  _globals['_DELETEVALUEREQUEST']._serialized_end=709
-  _globals['_DELETEVALUERESPONSE']._serialized_start=711
-  _globals['_DELETEVALUERESPONSE']._serialized_end=732
-  _globals['_LISTVALUESREQUEST']._serialized_start=735
-  _globals['_LISTVALUESREQUEST']._serialized_end=922
-  _globals['_LISTVALUESRESPONSE']._serialized_start=924
-  _globals['_LISTVALUESRESPONSE']._serialized_end=1032
-  _globals['_WATCHVALUESREQUEST']._serialized_start=1035
-  _globals['_WATCHVALUESREQUEST']._serialized_end=1220
-  _globals['_WATCHVALUESRESPONSE']._serialized_start=1223
-  _globals['_WATCHVALUESRESPONSE']._serialized_end=1413
-  _globals['_WATCHPOSITION']._serialized_start=1416
-  _globals['_WATCHPOSITION']._serialized_end=1590
-  _globals['_KEYVALUESERVICE']._serialized_start=1593
-  _globals['_KEYVALUESERVICE']._serialized_end=1991
+  _globals['_KEYVALUE']._serialized_start=104
+  _globals['_KEYVALUE']._serialized_end=269
+  _globals['_GETVALUEREQUEST']._serialized_start=271
+  _globals['_GETVALUEREQUEST']._serialized_end=328
+  _globals['_GETVALUERESPONSE']._serialized_start=330
+  _globals['_GETVALUERESPONSE']._serialized_end=392
+  _globals['_PUTVALUEREQUEST']._serialized_start=395
+  _globals['_PUTVALUEREQUEST']._serialized_end=550
+  _globals['_PUTVALUERESPONSE']._serialized_start=552
+  _globals['_PUTVALUERESPONSE']._serialized_end=598
+  _globals['_DELETEVALUEREQUEST']._serialized_start=601
+  _globals['_DELETEVALUEREQUEST']._serialized_end=737
+  _globals['_DELETEVALUERESPONSE']._serialized_start=739
+  _globals['_DELETEVALUERESPONSE']._serialized_end=760
+  _globals['_BATCHVALUESREQUEST']._serialized_start=762
+  _globals['_BATCHVALUESREQUEST']._serialized_end=842
+  _globals['_VALUEOPERATION']._serialized_start=845
+  _globals['_VALUEOPERATION']._serialized_end=1028
+  _globals['_BATCHVALUESRESPONSE']._serialized_start=1030
+  _globals['_BATCHVALUESRESPONSE']._serialized_end=1102
+  _globals['_VALUERESULT']._serialized_start=1105
+  _globals['_VALUERESULT']._serialized_end=1360
+  _globals['_LISTVALUESREQUEST']._serialized_start=1363
+  _globals['_LISTVALUESREQUEST']._serialized_end=1550
+  _globals['_LISTVALUESRESPONSE']._serialized_start=1552
+  _globals['_LISTVALUESRESPONSE']._serialized_end=1660
+  _globals['_WATCHVALUESREQUEST']._serialized_start=1663
+  _globals['_WATCHVALUESREQUEST']._serialized_end=1848
+  _globals['_WATCHVALUESRESPONSE']._serialized_start=1851
+  _globals['_WATCHVALUESRESPONSE']._serialized_end=2041
+  _globals['_WATCHPOSITION']._serialized_start=2044
+  _globals['_WATCHPOSITION']._serialized_end=2218
+  _globals['_KEYVALUESERVICE']._serialized_start=2221
+  _globals['_KEYVALUESERVICE']._serialized_end=2701
 # @@protoc_insertion_point(module_scope)

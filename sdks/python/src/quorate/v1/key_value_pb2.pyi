@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
+from quorate.v1 import publisher_pb2 as _publisher_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -185,6 +186,113 @@ class DeleteValueResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeleteValueResponse: _TypeAlias = DeleteValueResponse  # noqa: Y015
+
+@_typing.final
+class BatchValuesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValueOperation]: ...
+    def __init__(
+        self,
+        *,
+        operations: _abc.Iterable[Global___ValueOperation] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operations", b"operations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BatchValuesRequest: _TypeAlias = BatchValuesRequest  # noqa: Y015
+
+@_typing.final
+class ValueOperation(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GET_FIELD_NUMBER: _builtins.int
+    PUT_FIELD_NUMBER: _builtins.int
+    DELETE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def get(self) -> Global___GetValueRequest: ...
+    @_builtins.property
+    def put(self) -> Global___PutValueRequest: ...
+    @_builtins.property
+    def delete(self) -> Global___DeleteValueRequest: ...
+    def __init__(
+        self,
+        *,
+        get: Global___GetValueRequest | None = ...,
+        put: Global___PutValueRequest | None = ...,
+        delete: Global___DeleteValueRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "put", b"put", "request", b"request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "get", b"get", "put", b"put", "request", b"request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "put", "delete"]  # noqa: Y015
+    _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
+
+Global___ValueOperation: _TypeAlias = ValueOperation  # noqa: Y015
+
+@_typing.final
+class BatchValuesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___ValueResult]: ...
+    def __init__(
+        self,
+        *,
+        results: _abc.Iterable[Global___ValueResult] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BatchValuesResponse: _TypeAlias = BatchValuesResponse  # noqa: Y015
+
+@_typing.final
+class ValueResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    GET_FIELD_NUMBER: _builtins.int
+    PUT_FIELD_NUMBER: _builtins.int
+    DELETE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    @_builtins.property
+    def get(self) -> Global___GetValueResponse: ...
+    @_builtins.property
+    def put(self) -> Global___PutValueResponse: ...
+    @_builtins.property
+    def delete(self) -> Global___DeleteValueResponse: ...
+    @_builtins.property
+    def error(self) -> _publisher_pb2.PublishError: ...
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        get: Global___GetValueResponse | None = ...,
+        put: Global___PutValueResponse | None = ...,
+        delete: Global___DeleteValueResponse | None = ...,
+        error: _publisher_pb2.PublishError | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "outcome", b"outcome", "put", b"put"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "index", b"index", "outcome", b"outcome", "put", b"put"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["get", "put", "delete", "error"]  # noqa: Y015
+    _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
+
+Global___ValueResult: _TypeAlias = ValueResult  # noqa: Y015
 
 @_typing.final
 class ListValuesRequest(_message.Message):

@@ -49,6 +49,11 @@ class KeyValueServiceStub:
                 request_serializer=quorate_dot_v1_dot_key__value__pb2.DeleteValueRequest.SerializeToString,
                 response_deserializer=quorate_dot_v1_dot_key__value__pb2.DeleteValueResponse.FromString,
                 _registered_method=True)
+        self.BatchValues = channel.unary_stream(
+                '/quorate.v1.KeyValueService/BatchValues',
+                request_serializer=quorate_dot_v1_dot_key__value__pb2.BatchValuesRequest.SerializeToString,
+                response_deserializer=quorate_dot_v1_dot_key__value__pb2.BatchValuesResponse.FromString,
+                _registered_method=True)
         self.ListValues = channel.unary_unary(
                 '/quorate.v1.KeyValueService/ListValues',
                 request_serializer=quorate_dot_v1_dot_key__value__pb2.ListValuesRequest.SerializeToString,
@@ -77,6 +82,12 @@ class KeyValueServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DeleteValue(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def BatchValues(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -111,6 +122,11 @@ def add_KeyValueServiceServicer_to_server(servicer, server):
                     servicer.DeleteValue,
                     request_deserializer=quorate_dot_v1_dot_key__value__pb2.DeleteValueRequest.FromString,
                     response_serializer=quorate_dot_v1_dot_key__value__pb2.DeleteValueResponse.SerializeToString,
+            ),
+            'BatchValues': grpc.unary_stream_rpc_method_handler(
+                    servicer.BatchValues,
+                    request_deserializer=quorate_dot_v1_dot_key__value__pb2.BatchValuesRequest.FromString,
+                    response_serializer=quorate_dot_v1_dot_key__value__pb2.BatchValuesResponse.SerializeToString,
             ),
             'ListValues': grpc.unary_unary_rpc_method_handler(
                     servicer.ListValues,
@@ -204,6 +220,33 @@ class KeyValueService:
             '/quorate.v1.KeyValueService/DeleteValue',
             quorate_dot_v1_dot_key__value__pb2.DeleteValueRequest.SerializeToString,
             quorate_dot_v1_dot_key__value__pb2.DeleteValueResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def BatchValues(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/quorate.v1.KeyValueService/BatchValues',
+            quorate_dot_v1_dot_key__value__pb2.BatchValuesRequest.SerializeToString,
+            quorate_dot_v1_dot_key__value__pb2.BatchValuesResponse.FromString,
             options,
             channel_credentials,
             insecure,

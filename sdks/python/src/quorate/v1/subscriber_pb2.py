@@ -23,11 +23,14 @@ _sym_db = _symbol_database.Default()
 
 
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
+google_dot_protobuf_dot_duration__pb2.DESCRIPTOR
 from quorate.v1 import message_pb2 as quorate_dot_v1_dot_message__pb2
+quorate_dot_v1_dot_message__pb2.DESCRIPTOR
 from quorate.v1 import publisher_pb2 as quorate_dot_v1_dot_publisher__pb2
+quorate_dot_v1_dot_publisher__pb2.DESCRIPTOR
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bquorate/v1/subscriber.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\"\xf2\x04\n\x10SubscribeRequest\x12\x37\n\x04open\x18\x01 \x01(\x0b\x32!.quorate.v1.SubscribeRequest.OpenH\x00R\x04open\x12,\n\x06\x63redit\x18\x02 \x01(\x0b\x32\x12.quorate.v1.CreditH\x00R\x06\x63redit\x12#\n\x03\x61\x63k\x18\x03 \x01(\x0b\x32\x0f.quorate.v1.AckH\x00R\x03\x61\x63k\x12&\n\x04nack\x18\x04 \x01(\x0b\x32\x10.quorate.v1.NackH\x00R\x04nack\x12,\n\x06\x65xtend\x18\x05 \x01(\x0b\x32\x12.quorate.v1.ExtendH\x00R\x06\x65xtend\x12\x36\n\nack_ranges\x18\x06 \x01(\x0b\x32\x15.quorate.v1.AckRangesH\x00R\tackRanges\x1a\xb8\x02\n\x04Open\x12\"\n\x0csubscription\x18\x01 \x01(\tR\x0csubscription\x12\x1e\n\npartitions\x18\x02 \x03(\rR\npartitions\x12*\n\x06\x63redit\x18\x03 \x01(\x0b\x32\x12.quorate.v1.CreditR\x06\x63redit\x12\x1b\n\thas_store\x18\x04 \x01(\x08R\x08hasStore\x12\x16\n\x06ranges\x18\x05 \x01(\x08R\x06ranges\x12)\n\x10partition_errors\x18\x37 \x01(\x08R\x0fpartitionErrors\x12#\n\rconsumer_name\x18\x06 \x01(\tR\x0c\x63onsumerName\x12!\n\x0ckeeps_leases\x18\x07 \x01(\x08R\x0bkeepsLeases\x12\x18\n\x07recalls\x18\x08 \x01(\x08R\x07recallsB\t\n\x07request\"d\n\x06\x43redit\x12\x1a\n\x08messages\x18\x01 \x01(\rR\x08messages\x12\x14\n\x05\x62ytes\x18\x02 \x01(\x04R\x05\x62ytes\x12\x14\n\x05taken\x18\x03 \x01(\x04R\x05taken\x12\x12\n\x04\x65nds\x18\x04 \x01(\x08R\x04\x65nds\"\x1e\n\x03\x41\x63k\x12\x17\n\x07\x61\x63k_ids\x18\x01 \x03(\tR\x06\x61\x63kIds\"9\n\tAckRanges\x12,\n\x06ranges\x18\x01 \x03(\x0b\x32\x14.quorate.v1.AckRangeR\x06ranges\"?\n\x08\x41\x63kRange\x12\x15\n\x06\x61\x63k_id\x18\x01 \x01(\tR\x05\x61\x63kId\x12\x1c\n\tfollowing\x18\x02 \x01(\rR\tfollowing\"\xa5\x01\n\x04Nack\x12\x17\n\x07\x61\x63k_ids\x18\x01 \x03(\tR\x06\x61\x63kIds\x12/\n\x05pause\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\x05pause\x12\x14\n\x05\x65rror\x18\x03 \x01(\tR\x05\x65rror\x12\x1c\n\tuntouched\x18\x04 \x01(\x08R\tuntouched\x12\x1f\n\x0b\x64\x65\x61\x64_letter\x18\x05 \x01(\x08R\ndeadLetter\"_\n\x06\x45xtend\x12\x17\n\x07\x61\x63k_ids\x18\x01 \x03(\tR\x06\x61\x63kIds\x12<\n\x0c\x61\x63k_deadline\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\x0b\x61\x63kDeadline\"\x8c\x03\n\x11SubscribeResponse\x12\x38\n\ndeliveries\x18\x01 \x01(\x0b\x32\x16.quorate.v1.DeliveriesH\x00R\ndeliveries\x12;\n\x0bsettlements\x18\x02 \x01(\x0b\x32\x17.quorate.v1.SettlementsH\x00R\x0bsettlements\x12\x32\n\x05\x65nded\x18\x03 \x01(\x0b\x32\x1a.quorate.v1.PartitionEndedH\x00R\x05\x65nded\x12\x45\n\x0f\x64\x65livery_ranges\x18\x04 \x01(\x0b\x32\x1a.quorate.v1.DeliveryRangesH\x00R\x0e\x64\x65liveryRanges\x12K\n\x11settlement_ranges\x18\x05 \x01(\x0b\x32\x1c.quorate.v1.SettlementRangesH\x00R\x10settlementRanges\x12,\n\x06recall\x18\x06 \x01(\x0b\x32\x12.quorate.v1.RecallH\x00R\x06recallB\n\n\x08response\"!\n\x06Recall\x12\x17\n\x07\x61\x63k_ids\x18\x01 \x03(\tR\x06\x61\x63kIds\"\x7f\n\x0ePartitionEnded\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12.\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x18.quorate.v1.PublishErrorR\x05\x65rror\x12\x1f\n\x0bleases_kept\x18\x03 \x01(\x08R\nleasesKept\"B\n\nDeliveries\x12\x34\n\ndeliveries\x18\x01 \x03(\x0b\x32\x14.quorate.v1.DeliveryR\ndeliveries\"\xae\x02\n\x08\x44\x65livery\x12\x35\n\x07message\x18\x01 \x01(\x0b\x32\x1b.quorate.v1.ReceivedMessageR\x07message\x12\x15\n\x06\x61\x63k_id\x18\x02 \x01(\tR\x05\x61\x63kId\x12)\n\x10\x64\x65livery_attempt\x18\x03 \x01(\rR\x0f\x64\x65liveryAttempt\x12\x1d\n\nlast_error\x18\x04 \x01(\tR\tlastError\x12\x31\n\tkey_order\x18\x05 \x01(\x0e\x32\x14.quorate.v1.KeyOrderR\x08keyOrder\x12\x1b\n\trun_alone\x18\x06 \x01(\x08R\x08runAlone\x12(\n\rattempts_left\x18\x07 \x01(\rH\x00R\x0c\x61ttemptsLeft\x88\x01\x01\x42\x10\n\x0e_attempts_left\"C\n\x0e\x44\x65liveryRanges\x12\x31\n\x06ranges\x18\x01 \x03(\x0b\x32\x19.quorate.v1.DeliveryRangeR\x06ranges\"w\n\rDeliveryRange\x12*\n\x05\x66irst\x18\x01 \x01(\x0b\x32\x14.quorate.v1.DeliveryR\x05\x66irst\x12:\n\tfollowing\x18\x02 \x03(\x0b\x32\x1c.quorate.v1.FollowingMessageR\tfollowing\"\xfe\x01\n\x10\x46ollowingMessage\x12\x12\n\x04\x64\x61ta\x18\x01 \x01(\x0cR\x04\x64\x61ta\x12L\n\nattributes\x18\x02 \x03(\x0b\x32,.quorate.v1.FollowingMessage.AttributesEntryR\nattributes\x12!\n\x0cordering_key\x18\x03 \x01(\tR\x0borderingKey\x12&\n\x0fpublish_time_ms\x18\x04 \x01(\x04R\rpublishTimeMs\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\"G\n\x0bSettlements\x12\x38\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x16.quorate.v1.SettlementR\x0bsettlements\"~\n\nSettlement\x12\x15\n\x06\x61\x63k_id\x18\x01 \x01(\tR\x05\x61\x63kId\x12-\n\x07outcome\x18\x02 \x01(\x0e\x32\x13.quorate.v1.OutcomeR\x07outcome\x12*\n\x06\x61\x63tion\x18\x03 \x01(\x0e\x32\x12.quorate.v1.ActionR\x06\x61\x63tion\"G\n\x10SettlementRanges\x12\x33\n\x06ranges\x18\x01 \x03(\x0b\x32\x1b.quorate.v1.SettlementRangeR\x06ranges\"]\n\x0fSettlementRange\x12,\n\x05\x66irst\x18\x01 \x01(\x0b\x32\x16.quorate.v1.SettlementR\x05\x66irst\x12\x1c\n\tfollowing\x18\x02 \x01(\rR\tfollowing\"\xc8\x01\n\x0bPullRequest\x12\"\n\x0csubscription\x18\x01 \x01(\tR\x0csubscription\x12!\n\x0cmax_messages\x18\x02 \x01(\rR\x0bmaxMessages\x12-\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x04wait\x12\x1e\n\npartitions\x18\x04 \x03(\rR\npartitions\x12#\n\rconsumer_name\x18\x05 \x01(\tR\x0c\x63onsumerName\"D\n\x0cPullResponse\x12\x34\n\ndeliveries\x18\x01 \x03(\x0b\x32\x14.quorate.v1.DeliveryR\ndeliveries\"Q\n\x12\x41\x63knowledgeRequest\x12\"\n\x0csubscription\x18\x01 \x01(\tR\x0csubscription\x12\x17\n\x07\x61\x63k_ids\x18\x02 \x03(\tR\x06\x61\x63kIds\"O\n\x13\x41\x63knowledgeResponse\x12\x38\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x16.quorate.v1.SettlementR\x0bsettlements\"j\n\x18ModifyAckDeadlineRequest\x12\"\n\x0csubscription\x18\x01 \x01(\tR\x0csubscription\x12*\n\x06\x65xtend\x18\x02 \x01(\x0b\x32\x12.quorate.v1.ExtendR\x06\x65xtend\"U\n\x19ModifyAckDeadlineResponse\x12\x38\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x16.quorate.v1.SettlementR\x0bsettlements\"W\n\x0bNackRequest\x12\"\n\x0csubscription\x18\x01 \x01(\tR\x0csubscription\x12$\n\x04nack\x18\x02 \x01(\x0b\x32\x10.quorate.v1.NackR\x04nack\"H\n\x0cNackResponse\x12\x38\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x16.quorate.v1.SettlementR\x0bsettlements*N\n\x08KeyOrder\x12\x19\n\x15KEY_ORDER_UNSPECIFIED\x10\x00\x12\x13\n\x0fKEY_ORDER_FIRST\x10\x01\x12\x12\n\x0eKEY_ORDER_NEXT\x10\x02*T\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x0e\n\nACTION_ACK\x10\x01\x12\x0f\n\x0b\x41\x43TION_NACK\x10\x02\x12\x11\n\rACTION_EXTEND\x10\x03*\xbd\x01\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x10\n\x0cOUTCOME_DONE\x10\x01\x12\x1b\n\x17OUTCOME_ALREADY_SETTLED\x10\x02\x12\x16\n\x12OUTCOME_LEASE_LOST\x10\x03\x12\x12\n\x0eOUTCOME_SEEKED\x10\x04\x12\x13\n\x0fOUTCOME_INVALID\x10\x05\x12\x13\n\x0fOUTCOME_UNKNOWN\x10\x06\x12\x14\n\x10OUTCOME_DEFERRED\x10\x07\x32\x89\x03\n\x11SubscriberService\x12L\n\tSubscribe\x12\x1c.quorate.v1.SubscribeRequest\x1a\x1d.quorate.v1.SubscribeResponse(\x01\x30\x01\x12\x39\n\x04Pull\x12\x17.quorate.v1.PullRequest\x1a\x18.quorate.v1.PullResponse\x12N\n\x0b\x41\x63knowledge\x12\x1e.quorate.v1.AcknowledgeRequest\x1a\x1f.quorate.v1.AcknowledgeResponse\x12`\n\x11ModifyAckDeadline\x12$.quorate.v1.ModifyAckDeadlineRequest\x1a%.quorate.v1.ModifyAckDeadlineResponse\x12\x39\n\x04Nack\x12\x17.quorate.v1.NackRequest\x1a\x18.quorate.v1.NackResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bquorate/v1/subscriber.proto\x12\nquorate.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\"\x99\x05\n\x10SubscribeRequest\x12\x37\n\x04open\x18\x01 \x01(\x0b\x32!.quorate.v1.SubscribeRequest.OpenH\x00R\x04open\x12,\n\x06\x63redit\x18\x02 \x01(\x0b\x32\x12.quorate.v1.CreditH\x00R\x06\x63redit\x12#\n\x03\x61\x63k\x18\x03 \x01(\x0b\x32\x0f.quorate.v1.AckH\x00R\x03\x61\x63k\x12&\n\x04nack\x18\x04 \x01(\x0b\x32\x10.quorate.v1.NackH\x00R\x04nack\x12,\n\x06\x65xtend\x18\x05 \x01(\x0b\x32\x12.quorate.v1.ExtendH\x00R\x06\x65xtend\x12\x36\n\nack_ranges\x18\x06 \x01(\x0b\x32\x15.quorate.v1.AckRangesH\x00R\tackRanges\x1a\xdf\x02\n\x04Open\x12\"\n\x0csubscription\x18\x01 \x01(\tR\x0csubscription\x12\x1e\n\npartitions\x18\x02 \x03(\rR\npartitions\x12*\n\x06\x63redit\x18\x03 \x01(\x0b\x32\x12.quorate.v1.CreditR\x06\x63redit\x12\x1b\n\thas_store\x18\x04 \x01(\x08R\x08hasStore\x12\x16\n\x06ranges\x18\x05 \x01(\x08R\x06ranges\x12)\n\x10partition_errors\x18\x37 \x01(\x08R\x0fpartitionErrors\x12#\n\rconsumer_name\x18\x06 \x01(\tR\x0c\x63onsumerName\x12!\n\x0ckeeps_leases\x18\x07 \x01(\x08R\x0bkeepsLeases\x12\x18\n\x07recalls\x18\x08 \x01(\x08R\x07recalls\x12%\n\x0eordered_ranges\x18\t \x01(\x08R\rorderedRangesB\t\n\x07request\"d\n\x06\x43redit\x12\x1a\n\x08messages\x18\x01 \x01(\rR\x08messages\x12\x14\n\x05\x62ytes\x18\x02 \x01(\x04R\x05\x62ytes\x12\x14\n\x05taken\x18\x03 \x01(\x04R\x05taken\x12\x12\n\x04\x65nds\x18\x04 \x01(\x08R\x04\x65nds\"\x1e\n\x03\x41\x63k\x12\x17\n\x07\x61\x63k_ids\x18\x01 \x03(\tR\x06\x61\x63kIds\"9\n\tAckRanges\x12,\n\x06ranges\x18\x01 \x03(\x0b\x32\x14.quorate.v1.AckRangeR\x06ranges\"?\n\x08\x41\x63kRange\x12\x15\n\x06\x61\x63k_id\x18\x01 \x01(\tR\x05\x61\x63kId\x12\x1c\n\tfollowing\x18\x02 \x01(\rR\tfollowing\"\xa5\x01\n\x04Nack\x12\x17\n\x07\x61\x63k_ids\x18\x01 \x03(\tR\x06\x61\x63kIds\x12/\n\x05pause\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\x05pause\x12\x14\n\x05\x65rror\x18\x03 \x01(\tR\x05\x65rror\x12\x1c\n\tuntouched\x18\x04 \x01(\x08R\tuntouched\x12\x1f\n\x0b\x64\x65\x61\x64_letter\x18\x05 \x01(\x08R\ndeadLetter\"_\n\x06\x45xtend\x12\x17\n\x07\x61\x63k_ids\x18\x01 \x03(\tR\x06\x61\x63kIds\x12<\n\x0c\x61\x63k_deadline\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationR\x0b\x61\x63kDeadline\"\x8c\x03\n\x11SubscribeResponse\x12\x38\n\ndeliveries\x18\x01 \x01(\x0b\x32\x16.quorate.v1.DeliveriesH\x00R\ndeliveries\x12;\n\x0bsettlements\x18\x02 \x01(\x0b\x32\x17.quorate.v1.SettlementsH\x00R\x0bsettlements\x12\x32\n\x05\x65nded\x18\x03 \x01(\x0b\x32\x1a.quorate.v1.PartitionEndedH\x00R\x05\x65nded\x12\x45\n\x0f\x64\x65livery_ranges\x18\x04 \x01(\x0b\x32\x1a.quorate.v1.DeliveryRangesH\x00R\x0e\x64\x65liveryRanges\x12K\n\x11settlement_ranges\x18\x05 \x01(\x0b\x32\x1c.quorate.v1.SettlementRangesH\x00R\x10settlementRanges\x12,\n\x06recall\x18\x06 \x01(\x0b\x32\x12.quorate.v1.RecallH\x00R\x06recallB\n\n\x08response\"!\n\x06Recall\x12\x17\n\x07\x61\x63k_ids\x18\x01 \x03(\tR\x06\x61\x63kIds\"\x7f\n\x0ePartitionEnded\x12\x1c\n\tpartition\x18\x01 \x01(\rR\tpartition\x12.\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x18.quorate.v1.PublishErrorR\x05\x65rror\x12\x1f\n\x0bleases_kept\x18\x03 \x01(\x08R\nleasesKept\"B\n\nDeliveries\x12\x34\n\ndeliveries\x18\x01 \x03(\x0b\x32\x14.quorate.v1.DeliveryR\ndeliveries\"\xae\x02\n\x08\x44\x65livery\x12\x35\n\x07message\x18\x01 \x01(\x0b\x32\x1b.quorate.v1.ReceivedMessageR\x07message\x12\x15\n\x06\x61\x63k_id\x18\x02 \x01(\tR\x05\x61\x63kId\x12)\n\x10\x64\x65livery_attempt\x18\x03 \x01(\rR\x0f\x64\x65liveryAttempt\x12\x1d\n\nlast_error\x18\x04 \x01(\tR\tlastError\x12\x31\n\tkey_order\x18\x05 \x01(\x0e\x32\x14.quorate.v1.KeyOrderR\x08keyOrder\x12\x1b\n\trun_alone\x18\x06 \x01(\x08R\x08runAlone\x12(\n\rattempts_left\x18\x07 \x01(\rH\x00R\x0c\x61ttemptsLeft\x88\x01\x01\x42\x10\n\x0e_attempts_left\"C\n\x0e\x44\x65liveryRanges\x12\x31\n\x06ranges\x18\x01 \x03(\x0b\x32\x19.quorate.v1.DeliveryRangeR\x06ranges\"w\n\rDeliveryRange\x12*\n\x05\x66irst\x18\x01 \x01(\x0b\x32\x14.quorate.v1.DeliveryR\x05\x66irst\x12:\n\tfollowing\x18\x02 \x03(\x0b\x32\x1c.quorate.v1.FollowingMessageR\tfollowing\"\xb1\x02\n\x10\x46ollowingMessage\x12\x12\n\x04\x64\x61ta\x18\x01 \x01(\x0cR\x04\x64\x61ta\x12L\n\nattributes\x18\x02 \x03(\x0b\x32,.quorate.v1.FollowingMessage.AttributesEntryR\nattributes\x12!\n\x0cordering_key\x18\x03 \x01(\tR\x0borderingKey\x12&\n\x0fpublish_time_ms\x18\x04 \x01(\x04R\rpublishTimeMs\x12\x31\n\tkey_order\x18\x05 \x01(\x0e\x32\x14.quorate.v1.KeyOrderR\x08keyOrder\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\"G\n\x0bSettlements\x12\x38\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x16.quorate.v1.SettlementR\x0bsettlements\"~\n\nSettlement\x12\x15\n\x06\x61\x63k_id\x18\x01 \x01(\tR\x05\x61\x63kId\x12-\n\x07outcome\x18\x02 \x01(\x0e\x32\x13.quorate.v1.OutcomeR\x07outcome\x12*\n\x06\x61\x63tion\x18\x03 \x01(\x0e\x32\x12.quorate.v1.ActionR\x06\x61\x63tion\"G\n\x10SettlementRanges\x12\x33\n\x06ranges\x18\x01 \x03(\x0b\x32\x1b.quorate.v1.SettlementRangeR\x06ranges\"]\n\x0fSettlementRange\x12,\n\x05\x66irst\x18\x01 \x01(\x0b\x32\x16.quorate.v1.SettlementR\x05\x66irst\x12\x1c\n\tfollowing\x18\x02 \x01(\rR\tfollowing\"\xc8\x01\n\x0bPullRequest\x12\"\n\x0csubscription\x18\x01 \x01(\tR\x0csubscription\x12!\n\x0cmax_messages\x18\x02 \x01(\rR\x0bmaxMessages\x12-\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationR\x04wait\x12\x1e\n\npartitions\x18\x04 \x03(\rR\npartitions\x12#\n\rconsumer_name\x18\x05 \x01(\tR\x0c\x63onsumerName\"D\n\x0cPullResponse\x12\x34\n\ndeliveries\x18\x01 \x03(\x0b\x32\x14.quorate.v1.DeliveryR\ndeliveries\"Q\n\x12\x41\x63knowledgeRequest\x12\"\n\x0csubscription\x18\x01 \x01(\tR\x0csubscription\x12\x17\n\x07\x61\x63k_ids\x18\x02 \x03(\tR\x06\x61\x63kIds\"O\n\x13\x41\x63knowledgeResponse\x12\x38\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x16.quorate.v1.SettlementR\x0bsettlements\"j\n\x18ModifyAckDeadlineRequest\x12\"\n\x0csubscription\x18\x01 \x01(\tR\x0csubscription\x12*\n\x06\x65xtend\x18\x02 \x01(\x0b\x32\x12.quorate.v1.ExtendR\x06\x65xtend\"U\n\x19ModifyAckDeadlineResponse\x12\x38\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x16.quorate.v1.SettlementR\x0bsettlements\"W\n\x0bNackRequest\x12\"\n\x0csubscription\x18\x01 \x01(\tR\x0csubscription\x12$\n\x04nack\x18\x02 \x01(\x0b\x32\x10.quorate.v1.NackR\x04nack\"H\n\x0cNackResponse\x12\x38\n\x0bsettlements\x18\x01 \x03(\x0b\x32\x16.quorate.v1.SettlementR\x0bsettlements*N\n\x08KeyOrder\x12\x19\n\x15KEY_ORDER_UNSPECIFIED\x10\x00\x12\x13\n\x0fKEY_ORDER_FIRST\x10\x01\x12\x12\n\x0eKEY_ORDER_NEXT\x10\x02*T\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x0e\n\nACTION_ACK\x10\x01\x12\x0f\n\x0b\x41\x43TION_NACK\x10\x02\x12\x11\n\rACTION_EXTEND\x10\x03*\xbd\x01\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x10\n\x0cOUTCOME_DONE\x10\x01\x12\x1b\n\x17OUTCOME_ALREADY_SETTLED\x10\x02\x12\x16\n\x12OUTCOME_LEASE_LOST\x10\x03\x12\x12\n\x0eOUTCOME_SEEKED\x10\x04\x12\x13\n\x0fOUTCOME_INVALID\x10\x05\x12\x13\n\x0fOUTCOME_UNKNOWN\x10\x06\x12\x14\n\x10OUTCOME_DEFERRED\x10\x07\x32\x89\x03\n\x11SubscriberService\x12L\n\tSubscribe\x12\x1c.quorate.v1.SubscribeRequest\x1a\x1d.quorate.v1.SubscribeResponse(\x01\x30\x01\x12\x39\n\x04Pull\x12\x17.quorate.v1.PullRequest\x1a\x18.quorate.v1.PullResponse\x12N\n\x0b\x41\x63knowledge\x12\x1e.quorate.v1.AcknowledgeRequest\x1a\x1f.quorate.v1.AcknowledgeResponse\x12`\n\x11ModifyAckDeadline\x12$.quorate.v1.ModifyAckDeadlineRequest\x1a%.quorate.v1.ModifyAckDeadlineResponse\x12\x39\n\x04Nack\x12\x17.quorate.v1.NackRequest\x1a\x18.quorate.v1.NackResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,70 +39,70 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_FOLLOWINGMESSAGE_ATTRIBUTESENTRY']._loaded_options = None
   _globals['_FOLLOWINGMESSAGE_ATTRIBUTESENTRY']._serialized_options = b'8\001'
-  _globals['_KEYORDER']._serialized_start=3828
-  _globals['_KEYORDER']._serialized_end=3906
-  _globals['_ACTION']._serialized_start=3908
-  _globals['_ACTION']._serialized_end=3992
-  _globals['_OUTCOME']._serialized_start=3995
-  _globals['_OUTCOME']._serialized_end=4184
+  _globals['_KEYORDER']._serialized_start=3918
+  _globals['_KEYORDER']._serialized_end=3996
+  _globals['_ACTION']._serialized_start=3998
+  _globals['_ACTION']._serialized_end=4082
+  _globals['_OUTCOME']._serialized_start=4085
+  _globals['_OUTCOME']._serialized_end=4274
   _globals['_SUBSCRIBEREQUEST']._serialized_start=130
-  _globals['_SUBSCRIBEREQUEST']._serialized_end=756
+  _globals['_SUBSCRIBEREQUEST']._serialized_end=795
   _globals['_SUBSCRIBEREQUEST_OPEN']._serialized_start=433
-  _globals['_SUBSCRIBEREQUEST_OPEN']._serialized_end=745
-  _globals['_CREDIT']._serialized_start=758
-  _globals['_CREDIT']._serialized_end=858
-  _globals['_ACK']._serialized_start=860
-  _globals['_ACK']._serialized_end=890
-  _globals['_ACKRANGES']._serialized_start=892
-  _globals['_ACKRANGES']._serialized_end=949
-  _globals['_ACKRANGE']._serialized_start=951
-  _globals['_ACKRANGE']._serialized_end=1014
-  _globals['_NACK']._serialized_start=1017
-  _globals['_NACK']._serialized_end=1182
-  _globals['_EXTEND']._serialized_start=1184
-  _globals['_EXTEND']._serialized_end=1279
-  _globals['_SUBSCRIBERESPONSE']._serialized_start=1282
-  _globals['_SUBSCRIBERESPONSE']._serialized_end=1678
-  _globals['_RECALL']._serialized_start=1680
-  _globals['_RECALL']._serialized_end=1713
-  _globals['_PARTITIONENDED']._serialized_start=1715
-  _globals['_PARTITIONENDED']._serialized_end=1842
-  _globals['_DELIVERIES']._serialized_start=1844
-  _globals['_DELIVERIES']._serialized_end=1910
-  _globals['_DELIVERY']._serialized_start=1913
-  _globals['_DELIVERY']._serialized_end=2215
-  _globals['_DELIVERYRANGES']._serialized_start=2217
-  _globals['_DELIVERYRANGES']._serialized_end=2284
-  _globals['_DELIVERYRANGE']._serialized_start=2286
-  _globals['_DELIVERYRANGE']._serialized_end=2405
-  _globals['_FOLLOWINGMESSAGE']._serialized_start=2408
-  _globals['_FOLLOWINGMESSAGE']._serialized_end=2662
-  _globals['_FOLLOWINGMESSAGE_ATTRIBUTESENTRY']._serialized_start=2601
-  _globals['_FOLLOWINGMESSAGE_ATTRIBUTESENTRY']._serialized_end=2662
-  _globals['_SETTLEMENTS']._serialized_start=2664
-  _globals['_SETTLEMENTS']._serialized_end=2735
-  _globals['_SETTLEMENT']._serialized_start=2737
-  _globals['_SETTLEMENT']._serialized_end=2863
-  _globals['_SETTLEMENTRANGES']._serialized_start=2865
-  _globals['_SETTLEMENTRANGES']._serialized_end=2936
-  _globals['_SETTLEMENTRANGE']._serialized_start=2938
-  _globals['_SETTLEMENTRANGE']._serialized_end=3031
-  _globals['_PULLREQUEST']._serialized_start=3034
-  _globals['_PULLREQUEST']._serialized_end=3234
-  _globals['_PULLRESPONSE']._serialized_start=3236
-  _globals['_PULLRESPONSE']._serialized_end=3304
-  _globals['_ACKNOWLEDGEREQUEST']._serialized_start=3306
-  _globals['_ACKNOWLEDGEREQUEST']._serialized_end=3387
-  _globals['_ACKNOWLEDGERESPONSE']._serialized_start=3389
-  _globals['_ACKNOWLEDGERESPONSE']._serialized_end=3468
-  _globals['_MODIFYACKDEADLINEREQUEST']._serialized_start=3470
-  _globals['_MODIFYACKDEADLINEREQUEST']._serialized_end=3576
-  _globals['_MODIFYACKDEADLINERESPONSE']._serialized_start=3578
-  _globals['_MODIFYACKDEADLINERESPONSE']._serialized_end=3663
-  _globals['_NACKREQUEST']._serialized_start=3665
-  _globals['_NACKREQUEST']._serialized_end=3752
-  _globals['_NACKRESPONSE']._serialized_start=3754
-  _globals['_NACKRESPONSE']._serialized_end=3826
-  _globals['_SUBSCRIBERSERVICE']._serialized_start=4187
-  _globals['_SUBSCRIBERSERVICE']._serialized_end=4580
+  _globals['_SUBSCRIBEREQUEST_OPEN']._serialized_end=784
+  _globals['_CREDIT']._serialized_start=797
+  _globals['_CREDIT']._serialized_end=897
+  _globals['_ACK']._serialized_start=899
+  _globals['_ACK']._serialized_end=929
+  _globals['_ACKRANGES']._serialized_start=931
+  _globals['_ACKRANGES']._serialized_end=988
+  _globals['_ACKRANGE']._serialized_start=990
+  _globals['_ACKRANGE']._serialized_end=1053
+  _globals['_NACK']._serialized_start=1056
+  _globals['_NACK']._serialized_end=1221
+  _globals['_EXTEND']._serialized_start=1223
+  _globals['_EXTEND']._serialized_end=1318
+  _globals['_SUBSCRIBERESPONSE']._serialized_start=1321
+  _globals['_SUBSCRIBERESPONSE']._serialized_end=1717
+  _globals['_RECALL']._serialized_start=1719
+  _globals['_RECALL']._serialized_end=1752
+  _globals['_PARTITIONENDED']._serialized_start=1754
+  _globals['_PARTITIONENDED']._serialized_end=1881
+  _globals['_DELIVERIES']._serialized_start=1883
+  _globals['_DELIVERIES']._serialized_end=1949
+  _globals['_DELIVERY']._serialized_start=1952
+  _globals['_DELIVERY']._serialized_end=2254
+  _globals['_DELIVERYRANGES']._serialized_start=2256
+  _globals['_DELIVERYRANGES']._serialized_end=2323
+  _globals['_DELIVERYRANGE']._serialized_start=2325
+  _globals['_DELIVERYRANGE']._serialized_end=2444
+  _globals['_FOLLOWINGMESSAGE']._serialized_start=2447
+  _globals['_FOLLOWINGMESSAGE']._serialized_end=2752
+  _globals['_FOLLOWINGMESSAGE_ATTRIBUTESENTRY']._serialized_start=2691
+  _globals['_FOLLOWINGMESSAGE_ATTRIBUTESENTRY']._serialized_end=2752
+  _globals['_SETTLEMENTS']._serialized_start=2754
+  _globals['_SETTLEMENTS']._serialized_end=2825
+  _globals['_SETTLEMENT']._serialized_start=2827
+  _globals['_SETTLEMENT']._serialized_end=2953
+  _globals['_SETTLEMENTRANGES']._serialized_start=2955
+  _globals['_SETTLEMENTRANGES']._serialized_end=3026
+  _globals['_SETTLEMENTRANGE']._serialized_start=3028
+  _globals['_SETTLEMENTRANGE']._serialized_end=3121
+  _globals['_PULLREQUEST']._serialized_start=3124
+  _globals['_PULLREQUEST']._serialized_end=3324
+  _globals['_PULLRESPONSE']._serialized_start=3326
+  _globals['_PULLRESPONSE']._serialized_end=3394
+  _globals['_ACKNOWLEDGEREQUEST']._serialized_start=3396
+  _globals['_ACKNOWLEDGEREQUEST']._serialized_end=3477
+  _globals['_ACKNOWLEDGERESPONSE']._serialized_start=3479
+  _globals['_ACKNOWLEDGERESPONSE']._serialized_end=3558
+  _globals['_MODIFYACKDEADLINEREQUEST']._serialized_start=3560
+  _globals['_MODIFYACKDEADLINEREQUEST']._serialized_end=3666
+  _globals['_MODIFYACKDEADLINERESPONSE']._serialized_start=3668
+  _globals['_MODIFYACKDEADLINERESPONSE']._serialized_end=3753
+  _globals['_NACKREQUEST']._serialized_start=3755
+  _globals['_NACKREQUEST']._serialized_end=3842
+  _globals['_NACKRESPONSE']._serialized_start=3844
+  _globals['_NACKRESPONSE']._serialized_end=3916
+  _globals['_SUBSCRIBERSERVICE']._serialized_start=4277
+  _globals['_SUBSCRIBERSERVICE']._serialized_end=4670
 # @@protoc_insertion_point(module_scope)

@@ -102,6 +102,7 @@ class SubscribeRequest(_message.Message):
         CONSUMER_NAME_FIELD_NUMBER: _builtins.int
         KEEPS_LEASES_FIELD_NUMBER: _builtins.int
         RECALLS_FIELD_NUMBER: _builtins.int
+        ORDERED_RANGES_FIELD_NUMBER: _builtins.int
         subscription: _builtins.str
         has_store: _builtins.bool
         ranges: _builtins.bool
@@ -109,6 +110,7 @@ class SubscribeRequest(_message.Message):
         consumer_name: _builtins.str
         keeps_leases: _builtins.bool
         recalls: _builtins.bool
+        ordered_ranges: _builtins.bool
         @_builtins.property
         def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
         @_builtins.property
@@ -125,10 +127,11 @@ class SubscribeRequest(_message.Message):
             consumer_name: _builtins.str = ...,
             keeps_leases: _builtins.bool = ...,
             recalls: _builtins.bool = ...,
+            ordered_ranges: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["credit", b"credit"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer_name", b"consumer_name", "credit", b"credit", "has_store", b"has_store", "keeps_leases", b"keeps_leases", "partition_errors", b"partition_errors", "partitions", b"partitions", "ranges", b"ranges", "recalls", b"recalls", "subscription", b"subscription"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer_name", b"consumer_name", "credit", b"credit", "has_store", b"has_store", "keeps_leases", b"keeps_leases", "ordered_ranges", b"ordered_ranges", "partition_errors", b"partition_errors", "partitions", b"partitions", "ranges", b"ranges", "recalls", b"recalls", "subscription", b"subscription"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -537,9 +540,11 @@ class FollowingMessage(_message.Message):
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     ORDERING_KEY_FIELD_NUMBER: _builtins.int
     PUBLISH_TIME_MS_FIELD_NUMBER: _builtins.int
+    KEY_ORDER_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     ordering_key: _builtins.str
     publish_time_ms: _builtins.int
+    key_order: Global___KeyOrder.ValueType
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
@@ -549,10 +554,11 @@ class FollowingMessage(_message.Message):
         attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         ordering_key: _builtins.str = ...,
         publish_time_ms: _builtins.int = ...,
+        key_order: Global___KeyOrder.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "data", b"data", "ordering_key", b"ordering_key", "publish_time_ms", b"publish_time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "data", b"data", "key_order", b"key_order", "ordering_key", b"ordering_key", "publish_time_ms", b"publish_time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
