@@ -14,8 +14,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"regexp"
 	"slices"
+	"strings"
 	"sync"
 )
 
@@ -29,13 +29,10 @@ const (
 	flagSealed, flagCompressed, flagSigned = 1, 2, 4
 	tagBytes                               = 16
 	compressedBytesMax                     = 16 << 20
+	privateKeysMax                         = 64
 )
 
 var (
-	// IsID and IsTopic report whether an envelope can hold a text as an id or as its topic.
-	IsID    = regexp.MustCompile(`^[A-Za-z0-9._-]{1,64}$`).MatchString
-	IsTopic = regexp.MustCompile(`^[!-~]{1,255}$`).MatchString
-
 	// Each message has a key of its own, so the nonce can be constant.
 	nonce = make([]byte, 12)
 	// A compressor takes about a megabyte.
@@ -43,6 +40,39 @@ var (
 
 	errTruncated = errors.New("it is truncated")
 )
+
+// privateKeys holds the keys of recent seeds, because deriving a key costs as much as signing with it. It is cleared
+// when it is full.
+var privateKeys = struct {
+	sync.Mutex
+	bySeed map[[KeyBytes]byte]ed25519.PrivateKey
+}{bySeed: map[[KeyBytes]byte]ed25519.PrivateKey{}}
+
+func privateKey(seed [KeyBytes]byte) ed25519.PrivateKey {
+	privateKeys.Lock()
+	defer privateKeys.Unlock()
+	if privateKeys.bySeed[seed] == nil {
+		if len(privateKeys.bySeed) == privateKeysMax {
+			clear(privateKeys.bySeed)
+		}
+		privateKeys.bySeed[seed] = ed25519.NewKeyFromSeed(seed[:])
+	}
+	return privateKeys.bySeed[seed]
+}
+
+// IsID reports whether an envelope can hold a text as an id.
+func IsID(text string) bool {
+	return text != "" && len(text) <= 64 && !strings.ContainsFunc(text, func(c rune) bool {
+		isAlphanumeric := 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9'
+		return !isAlphanumeric && c != '.' && c != '_' && c != '-'
+	})
+}
+
+// IsTopic reports whether an envelope can hold a text as its topic.
+func IsTopic(text string) bool {
+	isInvisible := func(c rune) bool { return c < '!' || c > '~' }
+	return text != "" && len(text) <= 255 && !strings.ContainsFunc(text, isInvisible)
+}
 
 // must is for calls that fail only with invalid sizes.
 func must[T any](value T, err error) T {
@@ -94,7 +124,7 @@ func (s Sealing) Seal(data []byte) []byte {
 		out = aead.Seal(out, nonce, data, bytes.Clone(out))
 	}
 	if s.SignerID != "" {
-		out = append(out, ed25519.Sign(ed25519.NewKeyFromSeed(s.Seed), out)...)
+		out = append(out, ed25519.Sign(privateKey([KeyBytes]byte(s.Seed)), out)...)
 	}
 	return out
 }
