@@ -13,7 +13,7 @@ use futures::future::{Fuse, FusedFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use quorate_broker::limits::{STREAM_RESPONSES, STREAM_STALL, STREAM_WINDOW};
-use quorate_broker::{ApiError, Responses, Session};
+use quorate_broker::{ApiError, Responses, Session, Turn};
 use quorate_model::{Appended, PartitionId, TopicId};
 use quorate_proto::v1;
 use quorate_proto::v1::publish_stream_response::Outcome;
@@ -69,12 +69,13 @@ async fn run(
                 _ => return,
             },
             () = session.draining(), if ending.is_none() => ending = Some(Err(ApiError::draining())),
-            v1::PublishStreamRequest { sequence, topic_id, partition, batch } = &mut waiting, if is_waiting => {
+            (request, turn) = &mut waiting, if is_waiting => {
+                let v1::PublishStreamRequest { sequence, topic_id, partition, batch } = request;
                 let appended = appender.append(PartitionId::new(TopicId::new(topic_id), partition), batch).await;
-                in_flight.push(appended.map(move |result| response(sequence, result)));
+                in_flight.push(appended.map(move |result| response(sequence, turn, result)));
             }
             request = async { appender.ready().await; requests.next().await }, if reading => match request {
-                Some(Ok(request)) => waiting.set(session.await_turn().map(|()| request).fuse()),
+                Some(Ok(request)) => waiting.set(session.await_turn(request.batch.len()).map(|turn| (request, turn)).fuse()),
                 Some(Err(error)) => ending = Some(Err(error)),
                 None => ending = Some(Ok(())),
             },
@@ -89,7 +90,8 @@ async fn run(
     }
 }
 
-fn response(sequence: u64, outcome: Result<Appended, ApiError>) -> v1::PublishStreamResponse {
+fn response(sequence: u64, turn: Turn, outcome: Result<Appended, ApiError>) -> v1::PublishStreamResponse {
+    turn.end(outcome.is_ok());
     let outcome = match outcome {
         Ok(appended) => {
             Outcome::Appended(v1::Appended { base_offset: appended.base_offset.get(), duplicate: appended.duplicate })

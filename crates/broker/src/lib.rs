@@ -67,6 +67,7 @@ pub use access::caller::hide_keys;
 pub use access::needs::Needs;
 pub use access::scram;
 pub use access::tokens;
+pub use access::windows::Turn;
 pub use control::membership::older_copy::refuse_older_copy;
 pub use control::membership::tls_names::is_certifiable;
 pub use control::membership::{identity, readiness};

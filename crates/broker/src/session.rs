@@ -56,7 +56,6 @@ use crate::access::caller::{Caller, FairnessKey};
 use crate::access::control::Ask;
 use crate::access::fairness::InFlight;
 use crate::access::needs::{Need, Needs, judge_auditor};
-use crate::access::pacing::{PacedBatch, Publisher};
 use crate::access::quotas::Meters;
 use crate::net::connections::Connection;
 use crate::platform::deadline::Deadline;
@@ -313,16 +312,7 @@ impl Session {
 
     /// Like [`Session::reserve`], for a caller that is already identified.
     pub(crate) fn reserve_as(&self, key: &FairnessKey, bytes: usize) -> Result<(InFlight, Permit), ApiError> {
-        let (in_flight, permit) = self.broker.access.admit(key, bytes)?;
-        Ok((in_flight.paced(self.paced_batch(key, bytes)), permit))
-    }
-
-    fn paced_batch(&self, key: &FairnessKey, bytes: usize) -> Option<PacedBatch> {
-        let publisher = match key {
-            FairnessKey::Named(identity) => Publisher::Caller(identity.clone()),
-            FairnessKey::Address(_) => Publisher::Connection(self.connection.as_ref()?.number()),
-        };
-        Some(self.broker.access.pacing.begin(publisher, bytes))
+        self.broker.access.admit(key, bytes)
     }
 
     /// Refuses callers who may not read the audit log, in every mode.
@@ -351,9 +341,22 @@ impl Session {
         routing: Routing,
         deadline: Deadline,
     ) -> Result<CommitResponse, ApiError> {
-        let key = self.fairness_key();
-        let _share =
-            self.broker.access.fair_share(&key, request.bytes())?.paced(self.paced_batch(&key, request.bytes()));
+        let turn = self.await_turn(request.bytes()).await;
+        let committed = self.commit_within_turn(primary, request, ordered_acks, routing, deadline).await;
+        turn.end(committed.is_ok());
+        committed
+    }
+
+    /// Like [`Session::commit_in_key_order`], after [`Session::await_turn`].
+    async fn commit_within_turn(
+        &self,
+        primary: &Partition,
+        request: commit::Request,
+        ordered_acks: &[AckId],
+        routing: Routing,
+        deadline: Deadline,
+    ) -> Result<CommitResponse, ApiError> {
+        let _share = self.broker.access.fair_share(&self.fairness_key(), request.bytes())?;
         let committed = self.broker.transactions.commit(primary, request, ordered_acks, routing, deadline).await;
         committed.map_err(|error| self.name_backlog(error))
     }

@@ -14,9 +14,9 @@ use super::activity::ActivityLog;
 use super::caller::FairnessKey;
 use super::fairness::{Fairness, InFlight};
 use super::needs::{Needs, Refusal, judge};
-use super::pacing::Pacing;
 use super::quotas::{Charges, Quotas};
 use super::refusals::Refusals;
+use super::windows::Windows;
 use crate::access::caller::Caller;
 use crate::platform::deadline::Deadline;
 use crate::platform::error::ApiError;
@@ -40,7 +40,7 @@ pub(crate) struct AccessControl {
     pub(crate) activity: ActivityLog,
     pub(crate) quotas: Quotas,
     fairness: Arc<Fairness>,
-    pub(crate) pacing: Pacing,
+    pub(crate) windows: Windows,
     refreshes: Mutex<Refreshes>,
     /// Whether this node has refreshed its keys and grants since it started.
     is_up_to_date: AtomicBool,
@@ -66,7 +66,7 @@ impl AccessControl {
             activity: ActivityLog::default(),
             quotas: Quotas::default(),
             fairness: Fairness::new(limits.in_flight_bytes, limits.in_flight_requests),
-            pacing: Pacing::default(),
+            windows: Windows::default(),
             refreshes: Mutex::default(),
             is_up_to_date: AtomicBool::default(),
         }

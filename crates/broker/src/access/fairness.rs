@@ -12,7 +12,6 @@ use quorate_consensus::Overload;
 use tokio::time::Instant;
 
 use super::caller::FairnessKey;
-use super::pacing::PacedBatch;
 
 /// How long a caller with nothing in flight still counts as active.
 const REMEMBERED_FOR: Duration = Duration::from_secs(1);
@@ -44,15 +43,6 @@ pub(crate) struct InFlight {
     fairness: Arc<Fairness>,
     fairness_key: FairnessKey,
     bytes: usize,
-    paced: Option<PacedBatch>,
-}
-
-impl InFlight {
-    /// Attaches the batch's entry in its publisher's pacing window, so that both are released together.
-    pub(crate) fn paced(mut self, batch: Option<PacedBatch>) -> Self {
-        self.paced = batch;
-        self
-    }
 }
 
 impl Fairness {
@@ -85,7 +75,7 @@ impl Fairness {
         part.batches += 1;
         *all_bytes += bytes;
         *all_batches += 1;
-        Ok(InFlight { fairness: Arc::clone(self), fairness_key: fairness_key.clone(), bytes, paced: None })
+        Ok(InFlight { fairness: Arc::clone(self), fairness_key: fairness_key.clone(), bytes })
     }
 
     fn lock(&self) -> MutexGuard<'_, Usage> {

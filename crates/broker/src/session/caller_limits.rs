@@ -1,7 +1,8 @@
-//! Keeps one caller from using up a limit of the node: finds the caller's part of each limit, and paces its publishes.
+//! Keeps one caller from using up a limit of the node: finds the caller's part of each limit, and admits its batches.
 
 use super::Session;
-use crate::access::pacing::Publisher;
+use crate::access::caller::FairnessKey;
+use crate::access::windows::{PublisherId, Turn};
 use crate::routing::caller_limits::CallerLimit;
 use crate::routing::read_budget::Reads;
 
@@ -17,23 +18,15 @@ impl Session {
         self.cluster.reads.of(self.caller_limit())
     }
 
-    /// The publisher that this session's batches are paced as: its caller, or else its connection.
-    fn paced_publisher(&self) -> Option<Publisher> {
-        match self.caller.identity(&self.cluster.map.current()) {
-            Some(identity) => Some(Publisher::Caller(identity)),
-            None => self.connection.as_ref().map(|connection| Publisher::Connection(connection.number())),
-        }
-    }
-
-    /// Waits while the caller has so much in flight that it would delay other publishers. A front end calls this just
+    /// Waits while the caller has so much in flight that it would delay a light publisher. A front end calls this just
     /// before it submits a batch, and reads no further batch meanwhile, so that the backlog waits at the sender.
-    pub async fn await_turn(&self) {
-        let pacing = &self.broker.access.pacing;
-        if pacing.is_active()
-            && let Some(publisher) = self.paced_publisher()
-        {
-            // The future is boxed. Otherwise the timers of this rare wait would enlarge the future of every publish.
-            Box::pin(pacing.turn(&publisher)).await;
-        }
+    pub async fn await_turn(&self, bytes: usize) -> Turn {
+        let id = match (self.fairness_key(), &self.connection) {
+            (key @ FairnessKey::Named(_), _) => PublisherId::Caller(key.producer_scope()),
+            (FairnessKey::Address(_), Some(connection)) => PublisherId::Connection(connection.number()),
+            (FairnessKey::Address(_), None) => return Turn::EXEMPT,
+        };
+        let lights = self.cluster.router.groups().light_publishers();
+        self.broker.access.windows.admit(id, bytes, lights).await
     }
 }

@@ -121,10 +121,11 @@ impl Session {
         let Publish { topic, partition: named, messages, is_atomic } = publish;
         let meters = self.publish_meters(&topic).await?;
         check_count(messages.len())?;
-        self.await_turn().await;
         let mut messages: Vec<Result<NewMessage, ApiError>> = messages.collect();
         let sizes = messages.iter().flatten().map(|message| QUOTA_OVERHEAD_BYTES + content_bytes(&message.record));
-        meters.charge(Resource::In, sizes.sum());
+        let bytes = sizes.sum();
+        meters.charge(Resource::In, bytes);
+        let turn = self.await_turn(bytes).await;
 
         TopicName::parse(&topic)?;
         let topic = self.cluster.topic(&topic).await?;
@@ -160,6 +161,7 @@ impl Session {
         for (position, result) in join_all(appends).await.into_iter().flatten() {
             results[position] = Some(result);
         }
+        turn.end(results.iter().flatten().any(Result::is_ok));
         let unanswered = || Err(ApiError::internal("the message was given to no partition"));
         Ok(results.into_iter().map(|result| result.unwrap_or_else(unanswered)).collect())
     }
@@ -292,7 +294,7 @@ impl Session {
     ) -> Result<Vec<Published>, ApiError> {
         let arrived = Instant::now();
         let request = commit::Request::publish(ids.clone(), Payload(batch.bytes().clone()))?;
-        let places = self.commit(partition, request, self.routing, self.deadline).await?.places;
+        let places = self.commit_within_turn(partition, request, &[], self.routing, self.deadline).await?.places;
         self.cluster.metrics.appended(batch.len_bytes(), arrived.elapsed());
         let places = places.iter().zip(ids);
         Ok(places.map(|(placed, id)| published(partition.id, placed.offset(), id.map(|_| placed.duplicate))).collect())

@@ -220,7 +220,7 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
             refusals::report(&self.principal, &header, ClientRefusal::TooOld);
         }
         let call = self.call(Api::Produce, header).await?;
-        call.session.await_turn().await;
+        let turn = call.session.await_turn(body.len()).await;
         let request: ProduceRequest = decode_request(call.version, body)?;
         let version = call.version;
         let is_answered = request.acks != 0;
@@ -232,6 +232,7 @@ impl<'a, R: AsyncRead + Unpin> Requests<'a, R> {
         let reply = appended.map(move |response| {
             let answer = Answer::of::<ProduceRequest>(version, response);
             let has_failed = answer.error.is_error();
+            turn.end(!has_failed);
             let content = match record.finish(answer, throttle) {
                 response if is_answered => response,
                 // A producer with `acks=0` looks for the new leader only when its connection closes.
