@@ -14,8 +14,8 @@ fi
 find_quorate
 cd "$sdk"
 python tools/generate.py --check
-ruff check --no-cache . ../scenarios ../bench ../python-server
-ruff format --no-cache --check . ../scenarios ../bench ../python-server
+ruff check --no-cache . ../scenarios ../python-server
+ruff format --no-cache --check . ../scenarios ../python-server ../../benches/survey
 install_wheel
 install_node_packages
 pytest -rfEs -p no:cacheprovider "$@"

@@ -38,10 +38,10 @@ func newHTTPClient(server string) httpClient {
 
 // atLeader connects to the topic's leader, as the other clients do.
 func atLeader(client *quorate.Client) httpClient {
-	for partition(client, name).GetLeader() == 0 {
+	for partition(client, name).LeaderNodeId == 0 {
 		time.Sleep(10 * time.Millisecond)
 	}
-	return newHTTPClient(servers[partition(client, name).GetLeader()-1])
+	return newHTTPClient(servers[partition(client, name).LeaderNodeId-1])
 }
 
 // open posts a body, or gets the path if the body is nil.
@@ -160,7 +160,7 @@ func httpRequest() {
 	startReplier()
 	api := newHTTPClient(servers[0])
 	repeat(func(number int) {
-		reply := api.call("requests/"+name+":send", payload(number))
-		expect("a reply", numberOf(reply), number)
+		reply := api.call("requests/"+name, object("data", string(payload(number))))
+		expect("a reply", numberOf([]byte(decode[struct{ Data string }](reply).Data)), number)
 	})
 }
