@@ -176,7 +176,7 @@ func blob() {
 }
 
 func createSchedule(t *sdkTopic, number int, timing quorate.Timing) {
-	spec := quorate.ScheduleSpec{Name: name + "." + key(number), Topic: name, Timing: timing, Message: t.message(number)}
+	spec := quorate.ScheduleSpec{Name: name + key(number), Topic: name, Timing: timing, Message: t.message(number)}
 	must(t.CreateSchedule(ctx, spec))
 }
 
@@ -255,7 +255,8 @@ func sdkRequest() {
 	startReplier()
 	client := connect()
 	repeat(func(number int) {
-		expect("a reply", numberOf(must(client.Request(ctx, name, quorate.Payload{Data: payload(number)})).Data), number)
+		reply := must(client.Request(ctx, name, quorate.Payload{Data: payload(number)}))
+		expect("a reply", numberOf(reply.Data), number)
 	})
 }
 

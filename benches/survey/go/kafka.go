@@ -82,11 +82,12 @@ func poll(client *kgo.Client, all *tally) {
 func (t *kafkaTopic) read(all *tally) { poll(connectKafka(kgo.ConsumeTopics(name)), all) }
 
 func (t *kafkaTopic) subscribe() {
-	earliest := kmsg.IncrementalAlterConfigsRequestResourceConfig{Name: "share.auto.offset.reset", Value: new("earliest")}
 	request := kmsg.IncrementalAlterConfigsRequest{Resources: []kmsg.IncrementalAlterConfigsRequestResource{{
 		ResourceType: groupResource,
 		ResourceName: name,
-		Configs:      []kmsg.IncrementalAlterConfigsRequestResourceConfig{earliest},
+		Configs: []kmsg.IncrementalAlterConfigsRequestResourceConfig{
+			{Name: "share.auto.offset.reset", Value: new("earliest")},
+		},
 	}}}
 	check(kerr.ErrorForCode(must(request.RequestWith(ctx, t.producer)).Resources[0].ErrorCode))
 	t.member = connectKafka(kgo.ShareGroup(name), kgo.ConsumeTopics(name))

@@ -43,8 +43,8 @@ type sdkTopic struct {
 }
 
 func newSDKTopic() *sdkTopic {
-	t := &sdkTopic{Client: connect(), keys: setting("keys")}
-	t.hasIDs, t.hasPriorities, t.hasDeliveryAt = setting("ids") != 0, setting("priorities") != 0, setting("delayed") != 0
+	t := &sdkTopic{Client: connect(), keys: setting("keys"), hasIDs: setting("ids") != 0}
+	t.hasPriorities, t.hasDeliveryAt = setting("priorities") != 0, setting("delayed") != 0
 	must(t.CreateTopic(ctx, name))
 	if setting("schema") != 0 {
 		must(t.PutSchema(ctx, name, pb.SchemaType_SCHEMA_TYPE_JSON_SCHEMA, orderSchema))
