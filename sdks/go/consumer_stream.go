@@ -93,6 +93,7 @@ func (k *consumer) serve(ctx context.Context, assigned *assignedStream) *Error {
 		ConsumerName:    k.client.consumerName,
 		HasStore:        true,
 		Ranges:          true,
+		OrderedRanges:   true,
 		PartitionErrors: true,
 		KeepsLeases:     true,
 		Recalls:         true,
@@ -276,7 +277,7 @@ func (k *consumer) prefetch(s *subscribeStream, wire *pb.DeliveryRange) *Error {
 		d.Data, d.Attributes, d.OrderingKey = m.Data, m.Attributes, m.OrderingKey
 		d.ID, d.Offset, d.ackID = id.MessageID(), d.Offset+1, id
 		d.PublishTime = time.UnixMilli(int64(m.PublishTimeMs)).UTC()
-		k.enqueue(k.admit(s, d, pb.KeyOrder_KEY_ORDER_UNSPECIFIED, now), false)
+		k.enqueue(k.admit(s, d, m.KeyOrder, now), m.KeyOrder == pb.KeyOrder_KEY_ORDER_NEXT)
 	}
 	return nil
 }

@@ -9,12 +9,14 @@ use quorate_model::partition::subscription::deliver::KeyOrder;
 use quorate_model::{AckId, DeliveryOptions, Record};
 use quorate_proto::v1;
 
-/// Joins deliveries into as few ranges as possible, and keeps their order.
-pub(crate) fn join(topic: &str, deliveries: Vec<Delivery>) -> Vec<v1::DeliveryRange> {
+/// Joins deliveries into as few ranges as possible, and keeps their order. A delivery with a key order joins a range
+/// only if the client `reads_key_order` there.
+pub(crate) fn join(topic: &str, deliveries: Vec<Delivery>, reads_key_order: bool) -> Vec<v1::DeliveryRange> {
     let mut ranges = Ranges::default();
     for mut delivery in deliveries {
-        let is_plain = delivery.attempt == 1 && delivery.last_error.is_empty() && delivery.key_order == KeyOrder::None;
-        if !is_plain || !ranges.follow(&delivery.ack_id, &mut delivery.record) {
+        let is_first_attempt = delivery.attempt == 1 && delivery.last_error.is_empty();
+        let is_plain = is_first_attempt && (reads_key_order || delivery.key_order == KeyOrder::None);
+        if !is_plain || !ranges.follow(&delivery.ack_id, &mut delivery.record, delivery.key_order) {
             let open = is_plain.then(|| (delivery.ack_id, shared_fields(&delivery.record)));
             ranges.begin(convert::delivery::to_wire(topic, delivery), open);
         }
@@ -49,7 +51,7 @@ impl Ranges {
     }
 
     /// Moves the content of a record into the last range, if it continues that range and fits. Returns whether it did.
-    fn follow(&mut self, id: &AckId, record: &mut Record) -> bool {
+    fn follow(&mut self, id: &AckId, record: &mut Record, key_order: KeyOrder) -> bool {
         let (Some((last, (options, publisher))), Some(range)) = (&mut self.open, self.ranges.last_mut()) else {
             return false;
         };
@@ -70,6 +72,7 @@ impl Ranges {
             // Nothing is lost in this conversion, because publishing accepts only UTF-8 keys.
             ordering_key: String::from_utf8_lossy(&ordering_key).into_owned(),
             publish_time_ms: timestamp_ms,
+            key_order: convert::delivery::key_order(key_order).into(),
         });
         true
     }
@@ -78,7 +81,7 @@ impl Ranges {
 /// An upper limit for the encoded size of a record as a `FollowingMessage`, with Protobuf's tags and lengths.
 fn following_bytes_max(record: &Record) -> usize {
     let attributes: usize = record.attributes.iter().map(|(key, value)| key.len() + value.len() + 9).sum();
-    record.data.len() + record.ordering_key.len() + attributes + 32
+    record.data.len() + record.ordering_key.len() + attributes + 34
 }
 
 #[cfg(test)]
@@ -112,13 +115,16 @@ mod tests {
         let misplaced = [id(7, 71), id(6, 72), id(5, 70)].map(|id| (id, &plain));
         for (id, record) in misplaced.into_iter().chain([(id(6, 71), &expiring), (id(6, 71), &foreign)]) {
             let mut offered = record.clone();
-            assert!(!begun().follow(&id, &mut offered));
+            assert!(!begun().follow(&id, &mut offered, KeyOrder::Next));
             assert_eq!(&offered, record, "it is still there to be sent in full");
         }
         let mut ranges = begun();
-        assert!(ranges.follow(&id(6, 71), &mut plain.clone()) && ranges.follow(&id(7, 72), &mut plain.clone()));
+        assert!(
+            ranges.follow(&id(6, 71), &mut plain.clone(), KeyOrder::Next)
+                && ranges.follow(&id(7, 72), &mut plain.clone(), KeyOrder::Next)
+        );
         ranges.begin(v1::Delivery::default(), None);
-        assert!(!ranges.follow(&id(8, 73), &mut plain.clone()));
+        assert!(!ranges.follow(&id(8, 73), &mut plain.clone(), KeyOrder::Next));
     }
 
     #[test]
@@ -128,7 +134,9 @@ mod tests {
         let large = Record::new(u64::MAX, "", [], vec![0; 300_000]);
         for record in [empty, large, Record::new(u64::MAX, "k".repeat(1_000), attributes(), "")] {
             let mut ranges = begun();
-            let count = (1..).take_while(|step| ranges.follow(&id(5 + step, 70 + step), &mut record.clone())).count();
+            let count = (1..)
+                .take_while(|step| ranges.follow(&id(5 + step, 70 + step), &mut record.clone(), KeyOrder::Next))
+                .count();
             assert!(count >= 3);
             assert!(ranges.ranges[0].encoded_len() <= RANGE_BYTES);
         }

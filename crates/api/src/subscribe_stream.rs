@@ -34,6 +34,7 @@ pub(crate) async fn serve(
     };
     let prefetches = open.has_store;
     let takes_ranges = open.ranges && open.has_store;
+    let reads_key_order = open.ordered_ranges;
     let credit = credit(open.credit.unwrap_or_default());
     let partitions = open.partitions;
     let partition_errors = open.partition_errors;
@@ -49,7 +50,8 @@ pub(crate) async fn serve(
     };
     let consumer = session.subscribe(&open.subscription, options).await?;
     let (responses, outbound) = mpsc::channel(STREAM_RESPONSES);
-    let stream = Stream { consumer, prefetches, takes_ranges, prefetched: Prefetched::default(), responses };
+    let stream =
+        Stream { consumer, prefetches, takes_ranges, reads_key_order, prefetched: Prefetched::default(), responses };
     tokio::spawn(stream.run(requests));
     Ok(ReceiverStream::new(outbound).map(|(response, _memory)| response).boxed())
 }
@@ -62,6 +64,8 @@ struct Stream {
     consumer: Consumer,
     prefetches: bool,
     takes_ranges: bool,
+    /// Whether ranges may hold deliveries with a key order.
+    reads_key_order: bool,
     /// Empty unless the client prefetches.
     prefetched: Prefetched,
     responses: mpsc::Sender<(Result<v1::SubscribeResponse, ApiError>, Vec<DeliveryMemory>)>,
@@ -165,7 +169,7 @@ impl Stream {
         let topic = self.consumer.topic();
         let memory = DeliveryMemory::of(&deliveries);
         if self.takes_ranges {
-            for response in packed_ranges(delivery_ranges::join(topic, deliveries)) {
+            for response in packed_ranges(delivery_ranges::join(topic, deliveries, self.reads_key_order)) {
                 self.send_holding(Content::DeliveryRanges(response), memory.clone()).await?;
             }
         } else {

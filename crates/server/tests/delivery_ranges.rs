@@ -108,6 +108,33 @@ async fn messages_of_a_delivery_range_can_be_consumed_and_acknowledged_individua
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn ordered_deliveries_join_a_range_only_for_a_client_that_reads_their_key_order() {
+    use v1::KeyOrder::{First, Next};
+
+    let cluster = Cluster::start(1).await;
+    let address = cluster.place(1).client;
+    create(&address, "orders", 1).await;
+    create(&address, "dead", 1).await;
+    for name in ["old", "new"] {
+        crate::redrive::subscribe(&address, name, v1::Subscription { ordered: true, ..Default::default() })
+            .await
+            .unwrap();
+    }
+    let messages = ["a", "b", "a"].map(|key| v1::Message { ordering_key: key.to_owned(), ..nodes::message("data") });
+    let request = v1::PublishRequest { topic: "orders".to_owned(), partition: None, messages: messages.into() };
+    nodes::publisher(&address).await.publish(request).await.unwrap();
+
+    let mut old = Stream::open_with_ranges(&address, "old", 3).await;
+    assert_eq!(lengths(&ranges(&mut old, 3).await), [1, 1, 1]);
+
+    let open =
+        v1::subscribe_request::Open { has_store: true, ranges: true, ordered_ranges: true, ..Default::default() };
+    let delivered = ranges(&mut Stream::open_as(&address, "new", 3, open).await, 3).await;
+    assert_eq!(Vec::from_iter(delivered[0].following.iter().map(v1::FollowingMessage::key_order)), [First, Next]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_ack_range_is_invalid_if_it_exceeds_the_unsettled_deliveries_of_its_stream() {
     use v1::Outcome::{Done, Invalid};
 

@@ -1162,8 +1162,7 @@ func (x *DeliveryRanges) GetRanges() []*DeliveryRange {
 type DeliveryRange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	First *Delivery              `protobuf:"bytes,1,opt,name=first,proto3" json:"first,omitempty"`
-	// First attempts without a key order. They share the priority, delivery time, expiry time, publisher and
-	// `attempts_left` of `first`.
+	// First attempts. They share the priority, delivery time, expiry time, publisher and `attempts_left` of `first`.
 	Following     []*FollowingMessage `protobuf:"bytes,2,rep,name=following,proto3" json:"following,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1221,6 +1220,8 @@ type FollowingMessage struct {
 	OrderingKey string                 `protobuf:"bytes,3,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
 	// In milliseconds since 1970.
 	PublishTimeMs uint64 `protobuf:"varint,4,opt,name=publish_time_ms,json=publishTimeMs,proto3" json:"publish_time_ms,omitempty"`
+	// Unspecified without `Open.ordered_ranges`.
+	KeyOrder      KeyOrder `protobuf:"varint,5,opt,name=key_order,json=keyOrder,proto3,enum=quorate.v1.KeyOrder" json:"key_order,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1281,6 +1282,13 @@ func (x *FollowingMessage) GetPublishTimeMs() uint64 {
 		return x.PublishTimeMs
 	}
 	return 0
+}
+
+func (x *FollowingMessage) GetKeyOrder() KeyOrder {
+	if x != nil {
+		return x.KeyOrder
+	}
+	return KeyOrder_KEY_ORDER_UNSPECIFIED
 }
 
 type Settlements struct {
@@ -1927,7 +1935,9 @@ type SubscribeRequest_Open struct {
 	KeepsLeases bool `protobuf:"varint,7,opt,name=keeps_leases,json=keepsLeases,proto3" json:"keeps_leases,omitempty"`
 	// The client answers `Recall`. A delivery that isn't reported as taken then counts as waiting, and a cancel or an
 	// expiry reaches it. Ignored without `has_store`.
-	Recalls       bool `protobuf:"varint,8,opt,name=recalls,proto3" json:"recalls,omitempty"`
+	Recalls bool `protobuf:"varint,8,opt,name=recalls,proto3" json:"recalls,omitempty"`
+	// The client reads `FollowingMessage.key_order`, so ranges may hold the deliveries of ordered keys too.
+	OrderedRanges bool `protobuf:"varint,9,opt,name=ordered_ranges,json=orderedRanges,proto3" json:"ordered_ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2025,12 +2035,19 @@ func (x *SubscribeRequest_Open) GetRecalls() bool {
 	return false
 }
 
+func (x *SubscribeRequest_Open) GetOrderedRanges() bool {
+	if x != nil {
+		return x.OrderedRanges
+	}
+	return false
+}
+
 var File_quorate_v1_subscriber_proto protoreflect.FileDescriptor
 
 const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"\n" +
 	"\x1bquorate/v1/subscriber.proto\x12\n" +
-	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\"\xf2\x04\n" +
+	"quorate.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x18quorate/v1/message.proto\x1a\x1aquorate/v1/publisher.proto\"\x99\x05\n" +
 	"\x10SubscribeRequest\x127\n" +
 	"\x04open\x18\x01 \x01(\v2!.quorate.v1.SubscribeRequest.OpenH\x00R\x04open\x12,\n" +
 	"\x06credit\x18\x02 \x01(\v2\x12.quorate.v1.CreditH\x00R\x06credit\x12#\n" +
@@ -2038,7 +2055,7 @@ const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"\x04nack\x18\x04 \x01(\v2\x10.quorate.v1.NackH\x00R\x04nack\x12,\n" +
 	"\x06extend\x18\x05 \x01(\v2\x12.quorate.v1.ExtendH\x00R\x06extend\x126\n" +
 	"\n" +
-	"ack_ranges\x18\x06 \x01(\v2\x15.quorate.v1.AckRangesH\x00R\tackRanges\x1a\xb8\x02\n" +
+	"ack_ranges\x18\x06 \x01(\v2\x15.quorate.v1.AckRangesH\x00R\tackRanges\x1a\xdf\x02\n" +
 	"\x04Open\x12\"\n" +
 	"\fsubscription\x18\x01 \x01(\tR\fsubscription\x12\x1e\n" +
 	"\n" +
@@ -2050,7 +2067,8 @@ const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"\x10partition_errors\x187 \x01(\bR\x0fpartitionErrors\x12#\n" +
 	"\rconsumer_name\x18\x06 \x01(\tR\fconsumerName\x12!\n" +
 	"\fkeeps_leases\x18\a \x01(\bR\vkeepsLeases\x12\x18\n" +
-	"\arecalls\x18\b \x01(\bR\arecallsB\t\n" +
+	"\arecalls\x18\b \x01(\bR\arecalls\x12%\n" +
+	"\x0eordered_ranges\x18\t \x01(\bR\rorderedRangesB\t\n" +
 	"\arequest\"d\n" +
 	"\x06Credit\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\rR\bmessages\x12\x14\n" +
@@ -2111,14 +2129,15 @@ const file_quorate_v1_subscriber_proto_rawDesc = "" +
 	"\x06ranges\x18\x01 \x03(\v2\x19.quorate.v1.DeliveryRangeR\x06ranges\"w\n" +
 	"\rDeliveryRange\x12*\n" +
 	"\x05first\x18\x01 \x01(\v2\x14.quorate.v1.DeliveryR\x05first\x12:\n" +
-	"\tfollowing\x18\x02 \x03(\v2\x1c.quorate.v1.FollowingMessageR\tfollowing\"\xfe\x01\n" +
+	"\tfollowing\x18\x02 \x03(\v2\x1c.quorate.v1.FollowingMessageR\tfollowing\"\xb1\x02\n" +
 	"\x10FollowingMessage\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12L\n" +
 	"\n" +
 	"attributes\x18\x02 \x03(\v2,.quorate.v1.FollowingMessage.AttributesEntryR\n" +
 	"attributes\x12!\n" +
 	"\fordering_key\x18\x03 \x01(\tR\vorderingKey\x12&\n" +
-	"\x0fpublish_time_ms\x18\x04 \x01(\x04R\rpublishTimeMs\x1a=\n" +
+	"\x0fpublish_time_ms\x18\x04 \x01(\x04R\rpublishTimeMs\x121\n" +
+	"\tkey_order\x18\x05 \x01(\x0e2\x14.quorate.v1.KeyOrderR\bkeyOrder\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"G\n" +
@@ -2263,34 +2282,35 @@ var file_quorate_v1_subscriber_proto_depIdxs = []int32{
 	14, // 20: quorate.v1.DeliveryRange.first:type_name -> quorate.v1.Delivery
 	17, // 21: quorate.v1.DeliveryRange.following:type_name -> quorate.v1.FollowingMessage
 	31, // 22: quorate.v1.FollowingMessage.attributes:type_name -> quorate.v1.FollowingMessage.AttributesEntry
-	19, // 23: quorate.v1.Settlements.settlements:type_name -> quorate.v1.Settlement
-	2,  // 24: quorate.v1.Settlement.outcome:type_name -> quorate.v1.Outcome
-	1,  // 25: quorate.v1.Settlement.action:type_name -> quorate.v1.Action
-	21, // 26: quorate.v1.SettlementRanges.ranges:type_name -> quorate.v1.SettlementRange
-	19, // 27: quorate.v1.SettlementRange.first:type_name -> quorate.v1.Settlement
-	32, // 28: quorate.v1.PullRequest.wait:type_name -> google.protobuf.Duration
-	14, // 29: quorate.v1.PullResponse.deliveries:type_name -> quorate.v1.Delivery
-	19, // 30: quorate.v1.AcknowledgeResponse.settlements:type_name -> quorate.v1.Settlement
-	9,  // 31: quorate.v1.ModifyAckDeadlineRequest.extend:type_name -> quorate.v1.Extend
-	19, // 32: quorate.v1.ModifyAckDeadlineResponse.settlements:type_name -> quorate.v1.Settlement
-	8,  // 33: quorate.v1.NackRequest.nack:type_name -> quorate.v1.Nack
-	19, // 34: quorate.v1.NackResponse.settlements:type_name -> quorate.v1.Settlement
-	4,  // 35: quorate.v1.SubscribeRequest.Open.credit:type_name -> quorate.v1.Credit
-	3,  // 36: quorate.v1.SubscriberService.Subscribe:input_type -> quorate.v1.SubscribeRequest
-	22, // 37: quorate.v1.SubscriberService.Pull:input_type -> quorate.v1.PullRequest
-	24, // 38: quorate.v1.SubscriberService.Acknowledge:input_type -> quorate.v1.AcknowledgeRequest
-	26, // 39: quorate.v1.SubscriberService.ModifyAckDeadline:input_type -> quorate.v1.ModifyAckDeadlineRequest
-	28, // 40: quorate.v1.SubscriberService.Nack:input_type -> quorate.v1.NackRequest
-	10, // 41: quorate.v1.SubscriberService.Subscribe:output_type -> quorate.v1.SubscribeResponse
-	23, // 42: quorate.v1.SubscriberService.Pull:output_type -> quorate.v1.PullResponse
-	25, // 43: quorate.v1.SubscriberService.Acknowledge:output_type -> quorate.v1.AcknowledgeResponse
-	27, // 44: quorate.v1.SubscriberService.ModifyAckDeadline:output_type -> quorate.v1.ModifyAckDeadlineResponse
-	29, // 45: quorate.v1.SubscriberService.Nack:output_type -> quorate.v1.NackResponse
-	41, // [41:46] is the sub-list for method output_type
-	36, // [36:41] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	0,  // 23: quorate.v1.FollowingMessage.key_order:type_name -> quorate.v1.KeyOrder
+	19, // 24: quorate.v1.Settlements.settlements:type_name -> quorate.v1.Settlement
+	2,  // 25: quorate.v1.Settlement.outcome:type_name -> quorate.v1.Outcome
+	1,  // 26: quorate.v1.Settlement.action:type_name -> quorate.v1.Action
+	21, // 27: quorate.v1.SettlementRanges.ranges:type_name -> quorate.v1.SettlementRange
+	19, // 28: quorate.v1.SettlementRange.first:type_name -> quorate.v1.Settlement
+	32, // 29: quorate.v1.PullRequest.wait:type_name -> google.protobuf.Duration
+	14, // 30: quorate.v1.PullResponse.deliveries:type_name -> quorate.v1.Delivery
+	19, // 31: quorate.v1.AcknowledgeResponse.settlements:type_name -> quorate.v1.Settlement
+	9,  // 32: quorate.v1.ModifyAckDeadlineRequest.extend:type_name -> quorate.v1.Extend
+	19, // 33: quorate.v1.ModifyAckDeadlineResponse.settlements:type_name -> quorate.v1.Settlement
+	8,  // 34: quorate.v1.NackRequest.nack:type_name -> quorate.v1.Nack
+	19, // 35: quorate.v1.NackResponse.settlements:type_name -> quorate.v1.Settlement
+	4,  // 36: quorate.v1.SubscribeRequest.Open.credit:type_name -> quorate.v1.Credit
+	3,  // 37: quorate.v1.SubscriberService.Subscribe:input_type -> quorate.v1.SubscribeRequest
+	22, // 38: quorate.v1.SubscriberService.Pull:input_type -> quorate.v1.PullRequest
+	24, // 39: quorate.v1.SubscriberService.Acknowledge:input_type -> quorate.v1.AcknowledgeRequest
+	26, // 40: quorate.v1.SubscriberService.ModifyAckDeadline:input_type -> quorate.v1.ModifyAckDeadlineRequest
+	28, // 41: quorate.v1.SubscriberService.Nack:input_type -> quorate.v1.NackRequest
+	10, // 42: quorate.v1.SubscriberService.Subscribe:output_type -> quorate.v1.SubscribeResponse
+	23, // 43: quorate.v1.SubscriberService.Pull:output_type -> quorate.v1.PullResponse
+	25, // 44: quorate.v1.SubscriberService.Acknowledge:output_type -> quorate.v1.AcknowledgeResponse
+	27, // 45: quorate.v1.SubscriberService.ModifyAckDeadline:output_type -> quorate.v1.ModifyAckDeadlineResponse
+	29, // 46: quorate.v1.SubscriberService.Nack:output_type -> quorate.v1.NackResponse
+	42, // [42:47] is the sub-list for method output_type
+	37, // [37:42] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_subscriber_proto_init() }

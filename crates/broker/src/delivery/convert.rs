@@ -18,19 +18,24 @@ use crate::platform::limits::{ACK_IDS_MAX, CONSUMERS_LISTED_MAX};
 #[must_use]
 pub fn to_wire(topic: &str, delivery: Delivery) -> v1::Delivery {
     let Delivery { ack_id, attempt, last_error, run_alone, attempts_left, key_order, record, .. } = delivery;
-    let key_order = match key_order {
-        KeyOrder::None => v1::KeyOrder::Unspecified,
-        KeyOrder::First => v1::KeyOrder::First,
-        KeyOrder::Next => v1::KeyOrder::Next,
-    };
     v1::Delivery {
         message: Some(convert::received_message(topic, ack_id.partition, ack_id.position.offset(), record)),
         ack_id: ack_id.to_string(),
         delivery_attempt: attempt,
         last_error,
-        key_order: key_order.into(),
+        key_order: self::key_order(key_order).into(),
         run_alone,
         attempts_left,
+    }
+}
+
+/// Converts a delivery's place among those of its ordering key to protobuf.
+#[must_use]
+pub fn key_order(order: KeyOrder) -> v1::KeyOrder {
+    match order {
+        KeyOrder::None => v1::KeyOrder::Unspecified,
+        KeyOrder::First => v1::KeyOrder::First,
+        KeyOrder::Next => v1::KeyOrder::Next,
     }
 }
 

@@ -46,6 +46,7 @@ impl Arrival {
             let ack_id = next_id.ok_or_else(|| malformed("a range of deliveries with a wrong ack id"))?;
             offset = offset.checked_add(1).ok_or_else(|| malformed("a range of deliveries with a wrong offset"))?;
             next_id = ack_id.next_in_range();
+            let order = next.key_order();
             let message = ReceivedMessage {
                 topic: Arc::clone(topic),
                 message_id: MessageId { offset: Offset::new(offset), ..message_id },
@@ -61,7 +62,6 @@ impl Arrival {
                 publisher_id: publisher_id.clone(),
                 envelope: None,
             };
-            let order = pb::KeyOrder::Unspecified;
             let last_error = String::new();
             each(Self { message, ack_id, attempt: 1, attempts_left, run_alone: false, last_error, order });
         }

@@ -249,6 +249,7 @@ impl Worker {
                 partition_errors: true,
                 keeps_leases: true,
                 recalls: true,
+                ordered_ranges: true,
                 consumer_name: self.settings.consumer_name.clone(),
             };
             let events = self.event_sender.clone();

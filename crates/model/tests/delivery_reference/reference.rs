@@ -388,6 +388,9 @@ impl Reference {
             assert!(ready.iter().find(higher).is_none(), "{:?} is higher than {}", ready.iter().find(higher), told());
             self.check_unsettled_limit(message, now_ms);
 
+            if let Some(key) = self.key_of(message).filter(|_| *key_order == KeyOrder::Next) {
+                batches.entry(key).or_insert_with(|| (*session, self.chain(key, *session, now_ms)));
+            }
             let expected = match self.key_of(message) {
                 None => KeyOrder::None,
                 Some(key) if batches.contains_key(&key) => KeyOrder::Next,
@@ -406,6 +409,18 @@ impl Reference {
             message.out = Some(HeldLease { lease: *lease, session: Some(*session), deadline_ms, is_kept });
             message.came_back = None;
         }
+    }
+
+    /// The messages of a key that an earlier call has delivered, and which a further one may follow to `session`.
+    fn chain(&self, key: u8, session: SessionId, now_ms: u64) -> Vec<Offset> {
+        let of_key = || self.messages.iter().filter(|message| message.key == Some(key));
+        assert!(of_key().any(|message| message.may_be_busy(now_ms)), "no delivery of key {key} can be followed");
+        let is_link = |message: &&Message| match message.out {
+            Some(out) => out.session == Some(session),
+            None => message.now.settled.is_some() && message.is_busy(now_ms),
+        };
+        let kept = of_key().filter(|message| message.position.offset() >= self.floor);
+        kept.filter(is_link).map(|message| message.position.offset()).collect()
     }
 
     fn check_unsettled_limit(&self, message: &Message, now_ms: u64) {

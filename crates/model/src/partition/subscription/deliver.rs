@@ -233,7 +233,7 @@ pub struct Gauges {
     pub scheduled: usize,
     /// Messages that are ready for delivery.
     pub ready: usize,
-    /// Messages in the queues of their ordering keys. Those that have overflowed a queue aren't counted.
+    /// Messages in the queues of blocked ordering keys. Those that have overflowed a queue aren't counted.
     pub waiting_for_key: usize,
     /// The time of the oldest delivery that is in flight.
     pub oldest_delivery_ms: Option<u64>,
@@ -307,8 +307,6 @@ pub struct Dispatcher {
     dead_letter_numbers_left: u32,
     /// See [`Dispatcher::set_time_of_day`].
     time_of_day_ms: Option<u64>,
-    /// The dispatch round: a counter of the calls of [`Dispatcher::take`].
-    round: u64,
     is_paused: bool,
     breaker: Option<Breaker>,
     consumers: consumers::Consumers,
@@ -327,7 +325,7 @@ fn key_queues_of(state: &SubscriptionState, rules: &DeliverySettings, bounds: Di
     let mut key_queues = KeyQueues::new(bounds.keys);
     for (position, retry) in state.retries() {
         if let Some(key) = retry.key.filter(|_| rules.ordered) {
-            key_queues.mark_outstanding(key, *position, None);
+            key_queues.mark_outstanding(key, *position);
         }
     }
     key_queues
@@ -378,7 +376,6 @@ impl Dispatcher {
             dead_letters: state.outbox().len(),
             dead_letter_numbers_left: u32::MAX - state.outbox().next_number(),
             time_of_day_ms: None,
-            round: 0,
             is_paused: false,
             breaker: None,
             consumers: consumers::Consumers::default(),
@@ -423,8 +420,8 @@ impl Dispatcher {
             in_flight: self.leases.len(),
             kept_leases: self.leases.kept_count(),
             scheduled: self.schedule.len(),
-            ready: self.ready.len(),
-            waiting_for_key: self.key_queues.waiting(),
+            ready: self.ready.len() + self.key_queues.following(),
+            waiting_for_key: self.key_queues.blocked(),
             oldest_delivery_ms: self.leases.iter().next().map(|(_, lease)| lease.delivered_ms),
             sessions: self.sessions.len(),
             breaker: self.breaker.as_ref().map_or(BreakerState::None, |breaker| breaker.state(&self.leases)),

@@ -31,7 +31,7 @@ impl Dispatcher {
         }
         self.settled.entry(position.lane).or_default().remove(position.place);
         if let Some(key) = retry.key.filter(|_| self.rules.ordered) {
-            self.key_queues.mark_outstanding(key, position, None);
+            self.key_queues.mark_outstanding(key, position);
         }
         self.schedule.insert((retry.due_ms, position));
         self.retries.insert(position, retry);

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::adapting::Allowed;
+use super::key_queues::KeyTurn;
 use super::leases::Lease;
 use super::ready::Ready;
 use super::sessions::SessionKind;
@@ -82,7 +83,6 @@ impl Dispatcher {
         credits: &mut impl Credits,
         is_deleted: impl Fn(Offset) -> bool,
     ) -> Vec<Delivery> {
-        self.round += 1;
         self.sessions.begin_round(now_ms);
         self.make_due(now_ms);
         self.compare_consumers(now_ms);
@@ -107,16 +107,17 @@ impl Dispatcher {
                 round.without.insert(session);
                 continue;
             };
-            if self.drop_if_undeliverable(position, next, now_ms, &is_deleted) {
-                continue;
-            }
-
-            if let Some(session) = self.choose_session_or_skip(position, next, session, &mut round, now_ms) {
+            if !self.drop_if_undeliverable(position, next, now_ms, &is_deleted) {
+                let Some(session) = self.choose_session_or_skip(position, next, session, &mut round, now_ms) else {
+                    continue;
+                };
                 deliveries.extend(self.deliver_or_requeue(position, next, session, credits, &mut round, now_ms));
             }
+            next.key.into_iter().for_each(|key| self.release_key(key));
         }
 
         round.skipped.into_iter().for_each(|(position, next)| self.ready.insert(position, next));
+        self.key_queues.end_round();
         deliveries
     }
 
@@ -192,22 +193,21 @@ impl Dispatcher {
         round: &mut Round,
         now_ms: u64,
     ) -> Option<Delivery> {
-        match (self.pick_session(next.key, session, now_ms), next.key) {
+        match (self.pick_session(position, next.key, session, now_ms), next.key) {
             (Some(receiver), _) if credits.spend(receiver, next.meta.bytes) => {
                 self.sessions.advance(receiver, self.rules.ordered && next.key.is_some());
                 return Some(self.deliver(receiver, position, next, now_ms));
             }
-            (Some(receiver), None) => {
+            (Some(receiver), _) if receiver == session => {
                 round.without.insert(receiver);
                 self.ready.insert(position, next);
             }
-            (Some(receiver), Some(key)) if receiver == session => {
-                round.without.insert(receiver);
-                self.make_ready(position, next.meta, Some(key));
-            }
             // The key's owner has no credit, or the key is busy: queue the message.
-            (_, Some(key)) => self.key_queues.enqueue(key, position, next.meta),
-            (None, None) => {}
+            (_, Some(key)) => {
+                self.key_queues.enqueue(key, position, next.meta);
+                self.key_queues.suspend_chain(key);
+            }
+            (_, None) => unreachable!("a message without a key goes to the session whose turn it is"),
         }
         None
     }
@@ -239,6 +239,7 @@ impl Dispatcher {
             } else {
                 self.settle_expired(position);
             }
+            ready.key.into_iter().for_each(|key| self.release_key(key));
             count += 1;
         }
         self.pending.urgent = true;
@@ -300,13 +301,23 @@ impl Dispatcher {
     }
 
     /// Picks the session for a message with this key during `session`'s round-robin turn; `None` if the key is blocked.
-    fn pick_session(&self, key: Option<KeyHash>, session: SessionId, now_ms: u64) -> Option<SessionId> {
-        let Some(key) = key.filter(|key| self.rules.ordered && !self.key_queues.is_free(*key)) else {
-            return Some(session);
-        };
-        self.key_queues
-            .batch(key, self.round)
-            .filter(|owner| self.sessions.keeps_order(*owner) && self.may_extend_key(*owner, now_ms))
+    fn pick_session(
+        &self,
+        position: Position,
+        key: Option<KeyHash>,
+        session: SessionId,
+        now_ms: u64,
+    ) -> Option<SessionId> {
+        let Some(key) = key.filter(|_| self.rules.ordered) else { return Some(session) };
+        match self.key_queues.turn(key, position, now_ms) {
+            KeyTurn::Any => Some(session),
+            KeyTurn::Follows { session: owner, is_same_round } => {
+                // Google's clients expect a key's next messages only once all earlier ones are acknowledged.
+                let is_expected = is_same_round || self.sessions.load(owner).is_some_and(|load| load.untaken.is_some());
+                (is_expected && self.sessions.keeps_order(owner) && self.may_extend_key(owner, now_ms)).then_some(owner)
+            }
+            KeyTurn::Blocked => None,
+        }
     }
 
     fn deliver(&mut self, session: SessionId, position: Position, next: Ready, now_ms: u64) -> Delivery {
@@ -350,8 +361,8 @@ impl Dispatcher {
 
         let mut key_order = KeyOrder::None;
         if let Some(key) = key.filter(|_| self.rules.ordered) {
-            key_order = if self.key_queues.is_free(key) { KeyOrder::First } else { KeyOrder::Next };
-            self.key_queues.mark_outstanding(key, position, Some((session, self.round)));
+            let is_first = self.key_queues.delivered(key, position, session, now_ms);
+            key_order = if is_first { KeyOrder::First } else { KeyOrder::Next };
         }
         let run_alone = self.runs_alone(position);
         let attempts_left = self.rules.max_attempts.map(|most| most.saturating_sub(attempt));

@@ -38,8 +38,8 @@ impl Dispatcher {
             self.retry_committed(position);
         }
         for (key, position) in freed {
-            self.key_queues.clear_outstanding(key, position);
-            self.drain_key_queue(key);
+            self.key_queues.settled(key, position);
+            self.release_key(key);
         }
         self.answers.extend(answers);
     }
@@ -54,9 +54,9 @@ impl Dispatcher {
         !self.pending.is_empty()
     }
 
-    /// Whether the next settlement unblocks an ordering key.
+    /// Whether the next settlement may unblock an ordering key for which a message waits.
     pub fn has_pending_keys(&self) -> bool {
-        self.rules.ordered && !self.pending.on_commit.freed.is_empty()
+        self.rules.ordered && !self.pending.on_commit.freed.is_empty() && self.key_queues.blocked() > 0
     }
 
     /// Consumes the dispatcher, and returns the requests that were still waiting for a commit.

@@ -5,6 +5,11 @@ use std::ops::Range;
 
 use super::ready::Ready;
 use super::{Candidate, Dispatcher, KeyHash, Lane, LanePosition, MessageMeta, NextRead, Position, Settled};
+use crate::ids::Offset;
+
+/// The bytes of ready messages from which on the log isn't read further ahead. More would leave the broker's cache
+/// before their delivery, and would have to be read twice.
+const READ_AHEAD_BYTES: u64 = 1 << 20;
 
 impl Dispatcher {
     /// Sets the exclusive end up to which a priority lane is readable.
@@ -43,7 +48,18 @@ impl Dispatcher {
     /// Whether a priority lane's ready messages are below the read-ahead limit.
     fn may_read_ahead(&self, lane: Lane) -> bool {
         let factor = self.breaker.as_ref().map_or(1, super::Breaker::read_ahead_factor);
-        self.ready.len_of(lane) < self.bounds.read_ahead.saturating_mul(factor)
+        // The queues of ordering keys aren't counted by lane. They never hold up the read of a higher lane.
+        let is_lowest = !self.is_expiring && self.ready.lowest_lane() == Some(lane);
+        let following = if is_lowest { self.key_queues.following() } else { 0 };
+        let is_large = lane == Lane::LOG && self.ready.len_of(lane) > 0 && self.ready.bytes() >= READ_AHEAD_BYTES;
+        self.ready.len_of(lane) + following < self.bounds.read_ahead.saturating_mul(factor)
+            && (!is_large || self.may_pass_ready())
+    }
+
+    /// Whether messages that aren't read yet may have to be delivered or settled before those that are ready.
+    fn may_pass_ready(&self) -> bool {
+        let has_failures = !self.retries.is_empty() || !self.failed_at.is_empty() || self.is_breaker_open();
+        has_failures || self.is_expiring || self.is_scattered() || self.unreadable_before > Offset::ZERO
     }
 
     /// The read of the highest priority lane that has unread messages and room for them.
@@ -125,8 +141,9 @@ impl Dispatcher {
     /// position from which the priority lane remains to be reread.
     pub fn offer_key(&mut self, key: KeyHash, lane: Lane, candidates: &[Candidate], more: Option<LanePosition>) {
         let from = self.key_queues.overflow_start(key, lane).filter(|_| !lane.delayed);
+        let has_room = self.may_read_ahead(lane);
         self.refill(key, lane, candidates, more);
-        let Some(from) = from else { return };
+        let Some(from) = from.filter(|_| has_room) else { return };
         // Also refills other keys from this read, so that the same range isn't reread once per key.
         let others = self.key_queues.refills_within(lane, from..more.unwrap_or(self.read_upto(lane)));
         let mut by_key: BTreeMap<KeyHash, Vec<Candidate>> = BTreeMap::new();
@@ -136,16 +153,13 @@ impl Dispatcher {
             }
         }
         for (other, behind) in others {
-            if self.ready.len_of(lane) >= self.bounds.read_ahead {
-                return;
-            }
             let mut own = by_key.remove(&other).unwrap_or_default();
             own.retain(|candidate| candidate.place >= behind);
             self.refill(other, lane, &own, more);
         }
     }
 
-    /// Queues the reread messages of one ordering key, and makes them ready unless the key has outstanding messages.
+    /// Queues the reread messages of one ordering key, and makes the first one ready unless the key is blocked.
     fn refill(&mut self, key: KeyHash, lane: Lane, candidates: &[Candidate], more: Option<LanePosition>) {
         if let Some(from) = self.key_queues.overflow_start(key, lane).filter(|_| lane.delayed) {
             // Skips messages that retention removed since the first read. No other read would settle them.
@@ -168,7 +182,7 @@ impl Dispatcher {
             .map(|candidate| (candidate.place, candidate.meta))
             .collect();
         self.key_queues.refill(key, lane, &found, more);
-        self.drain_key_queue(key);
+        self.release_key(key);
     }
 
     /// Settles these positions without a delivery, except the messages that are in flight or have a failed attempt.
@@ -204,17 +218,15 @@ impl Dispatcher {
         match key.filter(|key| self.rules.ordered && !self.key_queues.is_unknown(*key)) {
             Some(key) => {
                 self.key_queues.enqueue(key, position, meta);
-                self.drain_key_queue(key);
+                self.release_key(key);
             }
             None => self.ready.insert(position, Ready { meta, key }),
         }
     }
 
-    /// Moves a key's queued messages to the ready queue, unless the key has outstanding messages.
-    pub(super) fn drain_key_queue(&mut self, key: KeyHash) {
-        for (position, meta) in self.key_queues.drain_key_queue(key) {
-            self.ready.insert(position, Ready { meta, key: Some(key) });
-        }
+    /// Makes the next queued message of a key ready, unless the key is blocked.
+    pub(super) fn release_key(&mut self, key: KeyHash) {
+        self.key_queues.release(key, &mut self.ready);
     }
 
     pub(super) fn read_upto(&self, lane: Lane) -> LanePosition {
@@ -241,7 +253,7 @@ impl Dispatcher {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{Offset, SubscriptionId};
+    use crate::ids::SubscriptionId;
     use crate::partition::subscription::deliver::{DeliverySettings, DispatchLimits, LeaseId};
     use crate::partition::subscription::{Retry, SubscriptionState};
     use crate::policy::RetryPolicy;

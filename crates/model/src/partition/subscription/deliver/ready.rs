@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use super::{KeyHash, Lane, LanePosition, MessageMeta, Position};
 use crate::invariant::{Violation, require};
 
-type Rank = (Reverse<u8>, Reverse<bool>, LanePosition);
+/// Sorts positions in the order of their delivery.
+pub(super) type Rank = (Reverse<Lane>, LanePosition);
 
 /// A message that is ready for delivery.
 #[derive(Clone, Copy, Debug)]
@@ -19,6 +20,7 @@ pub(super) struct Ready {
 pub(super) struct ReadyQueue {
     messages: BTreeMap<Rank, Ready>,
     by_lane: BTreeMap<Lane, usize>,
+    bytes: u64,
 }
 
 impl ReadyQueue {
@@ -33,6 +35,15 @@ impl ReadyQueue {
     /// Number of ready messages in this priority lane.
     pub(super) fn len_of(&self, lane: Lane) -> usize {
         self.by_lane.get(&lane).copied().unwrap_or(0)
+    }
+
+    /// The size of all ready messages' data.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn contains(&self, position: Position) -> bool {
+        self.messages.contains_key(&rank(position))
     }
 
     pub(super) fn positions(&self) -> impl Iterator<Item = Position> {
@@ -55,13 +66,16 @@ impl ReadyQueue {
     }
 
     pub(super) fn insert(&mut self, position: Position, ready: Ready) {
-        if self.messages.insert(rank(position), ready).is_none() {
-            *self.by_lane.entry(position.lane).or_default() += 1;
+        self.bytes += u64::from(ready.meta.bytes);
+        match self.messages.insert(rank(position), ready) {
+            Some(replaced) => self.bytes -= u64::from(replaced.meta.bytes),
+            None => *self.by_lane.entry(position.lane).or_default() += 1,
         }
     }
 
     pub(super) fn remove(&mut self, position: Position) -> Option<Ready> {
         let removed = self.messages.remove(&rank(position))?;
+        self.bytes -= u64::from(removed.meta.bytes);
         if let Some(left) = self.by_lane.get_mut(&position.lane) {
             *left -= 1;
         }
@@ -92,12 +106,11 @@ impl ReadyQueue {
     }
 }
 
-fn rank(position: Position) -> Rank {
-    let Position { lane: Lane { priority, delayed }, place } = position;
-    (Reverse(priority), Reverse(delayed), place)
+pub(super) fn rank(position: Position) -> Rank {
+    (Reverse(position.lane), position.place)
 }
 
-fn position(rank: Rank) -> Position {
-    let (Reverse(priority), Reverse(delayed), place) = rank;
-    Position { lane: Lane { priority, delayed }, place }
+pub(super) fn position(rank: Rank) -> Position {
+    let (Reverse(lane), place) = rank;
+    Position { lane, place }
 }

@@ -245,7 +245,7 @@ impl Dispatcher {
         let key = key.or(ready.and_then(|ready| ready.key));
         if let Some(key) = key.filter(|_| self.rules.ordered) {
             self.key_queues.clear_outstanding(key, position);
-            self.drain_key_queue(key);
+            self.release_key(key);
         }
     }
 
@@ -331,7 +331,7 @@ impl Dispatcher {
         }
         if let Some(key) = key {
             self.key_queues.remove(key, position);
-            self.key_queues.mark_outstanding(key, position, None);
+            self.key_queues.mark_outstanding(key, position);
         }
         key
     }
@@ -405,7 +405,7 @@ impl Dispatcher {
         self.pending.on_commit.scheduled.push(position);
         if let Some(key) = key.filter(|_| is_planted(Bug::OrderBrokenByNack)) {
             self.key_queues.clear_outstanding(key, position);
-            self.drain_key_queue(key);
+            self.release_key(key);
         }
     }
 
@@ -432,6 +432,7 @@ impl Dispatcher {
     /// Recalls and requeues the key's later deliveries, from any priority lane, so that they don't overtake this one.
     /// Their late acks are refused for the same reason.
     fn recall_later_deliveries(&mut self, key: KeyHash, lease: LeaseId) {
+        self.key_queues.end_chain(key);
         for out in self.key_queues.outstanding(key) {
             let behind = self.leases.at(out).filter(|behind| *behind > lease);
             let Some(held) = behind.and_then(|behind| self.end_lease(behind)) else { continue };

@@ -94,6 +94,59 @@ fn deliver_again(dispatcher: &mut Dispatcher, now_ms: u64) -> Vec<Delivery> {
     deliveries
 }
 
+/// Offers the next messages of the key of [`with_deliveries`].
+fn offer_more(dispatcher: &mut Dispatcher, offsets: std::ops::Range<u64>, bytes: u32) {
+    let place = |at| LanePosition::at(Offset::new(at));
+    let meta = MessageMeta { bytes, expires_ms: 0 };
+    let candidates =
+        Vec::from_iter(offsets.clone().map(|at| Candidate { place: place(at), meta, key: KeyHash::of(b"k") }));
+    dispatcher.offer(Lane::LOG, place(offsets.start)..place(offsets.end), &candidates);
+}
+
+#[test]
+fn a_message_follows_those_of_its_key_in_flight_only_while_they_succeed_and_for_a_limited_time() {
+    for (event, now_ms, follows) in
+        [("ack", 999, true), ("ack", 1_000, false), ("nothing", 0, false), ("nack", 0, false)]
+    {
+        let (mut dispatcher, out) = with_deliveries(3, None);
+        offer_more(&mut dispatcher, 3..4, 0);
+        if event != "nothing" {
+            dispatcher.acknowledge(Some(out[0].lease), out[0].position, WaiterId(1));
+        }
+        if event == "nack" {
+            dispatcher.nack(Some(out[2].lease), out[2].position, Return::Untouched, 0, 0, WaiterId(2));
+        }
+        let orders = Vec::from_iter(deliver_again(&mut dispatcher, now_ms).iter().map(|delivery| delivery.key_order));
+        assert_eq!(orders, Vec::from_iter(follows.then_some(KeyOrder::Next)), "{event} at {now_ms}");
+    }
+}
+
+#[test]
+fn a_key_that_becomes_free_moves_only_its_first_message_to_the_ready_queue() {
+    let (mut dispatcher, out) = with_deliveries(1, None);
+    offer_more(&mut dispatcher, 1..201, 0);
+    dispatcher.acknowledge(Some(out[0].lease), out[0].position, WaiterId(1));
+    assert!(dispatcher.has_pending_keys());
+    dispatcher.settlement(true);
+    dispatcher.confirmed();
+
+    let gauges = dispatcher.gauges();
+    assert_eq!((dispatcher.ready.len(), gauges.ready, gauges.waiting_for_key), (1, 200, 0));
+    assert_eq!(deliver_again(&mut dispatcher, 0).len(), KeyLimits::LIMITS.batch);
+}
+
+#[test]
+fn large_messages_are_not_read_far_ahead() {
+    let (mut dispatcher, _) = with_deliveries(0, None);
+    dispatcher.set_end(Lane::LOG, LanePosition::at(Offset::new(100)));
+    offer_more(&mut dispatcher, 0..1, 600_000);
+    assert!(dispatcher.wants().is_some());
+    offer_more(&mut dispatcher, 1..2, 600_000);
+    assert_eq!(dispatcher.wants(), None);
+    assert_eq!(deliver_again(&mut dispatcher, 0).len(), 2);
+    assert!(dispatcher.wants().is_some());
+}
+
 #[test]
 fn a_late_ack_is_refused_if_an_earlier_message_of_its_key_was_unfinished() {
     for cause in ["expiry", "lost session", "expiry of the later lease"] {
@@ -292,15 +345,13 @@ fn a_subscriber_gets_at_most_20_ms_of_work_per_round_robin_turn() {
 }
 
 #[test]
-fn in_an_ordered_subscription_only_a_message_with_a_key_ends_a_turn_or_hurries_a_settlement() {
+fn in_an_ordered_subscription_only_a_message_with_a_key_ends_a_turn() {
     let mut queue = Queue::busy(&[10; 4], 100);
     queue.dispatcher.set_settings(DeliverySettings { ordered: true, ..queue.dispatcher.rules.clone() });
     assert_eq!(queue.shares(30, 100), [0, 0, 0, 100]);
-    assert!(!queue.dispatcher.has_pending_keys());
 
     queue.has_keys = true;
     assert_eq!(queue.shares(30, 100), [25; 4]);
-    assert!(queue.dispatcher.has_pending_keys());
 }
 
 #[test]

@@ -137,7 +137,7 @@ impl Dispatcher {
                 self.schedule.remove(&(retry.due_ms, position));
             }
             if let Some(key) = key.filter(|_| self.rules.ordered) {
-                self.key_queues.mark_outstanding(key, position, None);
+                self.key_queues.mark_outstanding(key, position);
             }
 
             let continued = Lease {
@@ -180,7 +180,7 @@ impl Dispatcher {
                 }
                 match key {
                     _ if !is_unread || retry.is_some() => self.make_ready(position, meta, key),
-                    Some(key) => self.drain_key_queue(key),
+                    Some(key) => self.release_key(key),
                     None => {}
                 }
             }
