@@ -248,6 +248,10 @@ lazy from .key_value_pb2 import PutValueRequest as PutValueRequest
 lazy from .key_value_pb2 import PutValueResponse as PutValueResponse
 lazy from .key_value_pb2 import DeleteValueRequest as DeleteValueRequest
 lazy from .key_value_pb2 import DeleteValueResponse as DeleteValueResponse
+lazy from .key_value_pb2 import BatchValuesRequest as BatchValuesRequest
+lazy from .key_value_pb2 import ValueOperation as ValueOperation
+lazy from .key_value_pb2 import BatchValuesResponse as BatchValuesResponse
+lazy from .key_value_pb2 import ValueResult as ValueResult
 lazy from .key_value_pb2 import ListValuesRequest as ListValuesRequest
 lazy from .key_value_pb2 import ListValuesResponse as ListValuesResponse
 lazy from .key_value_pb2 import WatchValuesRequest as WatchValuesRequest
