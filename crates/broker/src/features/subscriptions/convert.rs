@@ -134,7 +134,7 @@ pub(crate) fn ack_deadline_ms(wire: Option<prost_types::Duration>) -> Result<u64
 
 /// The expressions that a subscription or route has. They are exempt from the rules for new ones, so that a client can
 /// send its definition again unchanged.
-pub(crate) fn stored_expressions(map: &quorate_model::ClusterMap, name: &str) -> Vec<String> {
+pub(crate) fn stored_expressions(map: &ClusterMap, name: &str) -> Vec<String> {
     let Some(subscription) = map.subscription(name) else { return Vec::new() };
     let mut texts = vec![subscription.filter.clone()];
     if let Some(route) = map.routes.get(&subscription.id) {
