@@ -85,7 +85,7 @@ pub(crate) const GRPC: Tool = Tool {
 };
 
 pub(crate) const TOXIPROXY: Tool = Tool {
-    source: Source::Go("github.com/Shopify/toxiproxy/v2/cmd/server@v2.11.0"),
+    source: Source::Go("github.com/Shopify/toxiproxy/v2/cmd/server@v2.13.0"),
     ..program("toxiproxy-server", "")
 };
 
