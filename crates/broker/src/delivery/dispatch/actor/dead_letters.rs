@@ -77,7 +77,9 @@ impl DispatchLoop {
             }
             read => read.map_err(End::Read)?,
         };
-        let mut run = Run::of(&map, &self.cluster, topic, &self.partition, info, (number, &letter), record);
+        let cluster = Arc::clone(&self.cluster);
+        let source = self.partition.clone();
+        let mut run = Run::of(&map, &cluster, topic, &source, info, (number, &letter), record);
         // While the destination fails, the retries must not read all letters again and again.
         if !may_be_repeated && map.writable_level() >= DeadLetterOutbox::BATCH_LEVEL {
             self.extend_run(&mut run).await;
@@ -88,7 +90,6 @@ impl DispatchLoop {
         let may_be_elsewhere = map.topic_updated_ms(topic) > letter.returned_ms.max(topic.created_ms);
         let append = run.append(may_be_repeated && may_be_elsewhere)?;
         let group = self.group.clone();
-        let cluster = Arc::clone(&self.cluster);
         let unheld = (holder_of(&map, topic).is_none() && !map.catalog.is_retired(topic.id)).then(|| Arc::clone(topic));
         self.letter = Some(beside(Letters { group, cluster, subscription, unheld, append }.send()).boxed());
         Ok(())
