@@ -5,6 +5,7 @@ are removed, so the stubs import nothing from `google.api`.
 """
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -47,6 +48,11 @@ def exports(files: FileDescriptorSet) -> str:
     return "\n".join(lines) + "\n"
 
 
+def with_eager_dependencies(module: str) -> str:
+    """protoc imports a dependency only to register its descriptors, so `-X lazy_imports=all` would skip the import."""
+    return re.sub(r"(?m)^from \S+ import \w+_pb2 as (\w+)$", r"\g<0>\n\1.DESCRIPTOR", module)
+
+
 def generate(scratch: Path) -> Path:
     files = descriptors(scratch)
     (scratch / "stripped").write_bytes(files.SerializeToString())
@@ -55,6 +61,8 @@ def generate(scratch: Path) -> Path:
     protoc(source, f"--python_out={scratch}", f"--mypy_out=quiet:{scratch}", *(file.name for file in ours))
     protoc(source, f"--grpc_python_out={scratch}", *(file.name for file in ours if file.service))
     package = scratch / "quorate/v1"
+    for path in package.glob("*_pb2.py"):
+        path.write_text(with_eager_dependencies(path.read_text()))
     (package / "__init__.py").write_text(exports(files))
     return package
 

@@ -23,6 +23,7 @@ _sym_db = _symbol_database.Default()
 
 
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
+google_dot_protobuf_dot_timestamp__pb2.DESCRIPTOR
 
 
 DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quorate/v1/message.proto\x12\nquorate.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x99\x03\n\x07Message\x12\x12\n\x04\x64\x61ta\x18\x01 \x01(\x0cR\x04\x64\x61ta\x12\x43\n\nattributes\x18\x02 \x03(\x0b\x32#.quorate.v1.Message.AttributesEntryR\nattributes\x12!\n\x0cordering_key\x18\x03 \x01(\tR\x0borderingKey\x12\x1a\n\x08priority\x18\x04 \x01(\rR\x08priority\x12\x39\n\ndeliver_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\tdeliverAt\x12\x37\n\texpire_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x08\x65xpireAt\x12.\n\x10\x64\x65\x64uplication_id\x18\x07 \x01(\tH\x00R\x0f\x64\x65\x64uplicationId\x88\x01\x01\x1a=\n\x0f\x41ttributesEntry\x12\x10\n\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n\x05value\x18\x02 \x01(\tR\x05value:\x02\x38\x01\x42\x13\n\x11_deduplication_id\"\x8d\x02\n\x0fReceivedMessage\x12-\n\x07message\x18\x01 \x01(\x0b\x32\x13.quorate.v1.MessageR\x07message\x12\x1d\n\nmessage_id\x18\x02 \x01(\tR\tmessageId\x12\x14\n\x05topic\x18\x03 \x01(\tR\x05topic\x12\x1c\n\tpartition\x18\x04 \x01(\rR\tpartition\x12\x16\n\x06offset\x18\x05 \x01(\x04R\x06offset\x12=\n\x0cpublish_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.TimestampR\x0bpublishTime\x12!\n\x0cpublisher_id\x18\x07 \x01(\tR\x0bpublisherIdb\x06proto3')
