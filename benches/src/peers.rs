@@ -82,7 +82,8 @@ pub async fn start_rabbitmq(script: &str) -> Result<PeerCluster, Failure> {
             "listeners.tcp.1 = 127.0.0.1:{client}\ncluster_name = bench\n\
              cluster_formation.peer_discovery_backend = classic_config\n"
         );
-        for other in 1..=3 {
+        // A node would look for the later ones for a minute before it serves.
+        for other in 1..=node {
             text.push_str(&format!("cluster_formation.classic_config.nodes.{other} = rabbit{other}@localhost\n"));
         }
         let config = processes.write(&format!("{name}.conf"), &text)?;
