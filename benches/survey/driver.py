@@ -177,7 +177,7 @@ def blocking_store(client: quorate.Client) -> None:
         return get(1)
     with client.publisher(NAME) as publisher:
         for number in range(COUNT or KEYS_READ):
-            publisher.send(payload(number), key=str(number))
+            publisher.send(payload(number), ordering_key=str(number))
     if LOAD == "get":
         return repeat(lambda number: get(number % KEYS_READ))
     with measure():
