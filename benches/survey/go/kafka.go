@@ -42,7 +42,8 @@ type kafkaTopic struct {
 }
 
 func newKafkaTopic() *kafkaTopic {
-	t := &kafkaTopic{producer: connectKafka(kgo.DefaultProduceTopic(name))}
+	// By default, the client would hold each record of the load "publish" for 10 ms.
+	t := &kafkaTopic{producer: connectKafka(kgo.DefaultProduceTopic(name), kgo.ProducerLinger(0))}
 	createKafkaTopics(t.producer, name)
 	return t
 }

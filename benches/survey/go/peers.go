@@ -45,8 +45,8 @@ func atStreamLeader(stream string, create func(context.Context, jetstream.JetStr
 }
 
 type natsTopic struct {
-	js       jetstream.JetStream
-	consumer jetstream.Consumer
+	js               jetstream.JetStream
+	consumer, reader jetstream.Consumer
 }
 
 func newNATSTopic() *natsTopic {
@@ -65,7 +65,16 @@ func (t *natsTopic) send() {
 	<-t.js.PublishAsyncComplete()
 }
 
-func (t *natsTopic) fill()       { t.publish(0); t.send() }
+// fill also creates the reader, because NATS can lose a pull request that follows the creation at once.
+func (t *natsTopic) fill() {
+	config := jetstream.ConsumerConfig{
+		AckPolicy: jetstream.AckNonePolicy, Replicas: 1, MemoryStorage: true, InactiveThreshold: time.Minute,
+	}
+	t.reader = must(t.js.CreateConsumer(ctx, name, config))
+	t.publish(0)
+	t.send()
+}
+
 func (t *natsTopic) stored() int { return int(must(t.js.Stream(ctx, name)).CachedInfo().State.Msgs) }
 
 func (t *natsTopic) subscribe() {
@@ -86,8 +95,7 @@ func (t *natsTopic) consume(all *tally) {
 }
 
 func (t *natsTopic) read(all *tally) {
-	reader := must(t.js.OrderedConsumer(ctx, name, jetstream.OrderedConsumerConfig{}))
-	for messages := must(reader.Messages(jetstream.PullMaxMessages(window()))); all.Err() == nil; {
+	for messages := must(t.reader.Messages(jetstream.PullMaxMessages(window()))); all.Err() == nil; {
 		all.take(must(messages.Next()).Data())
 	}
 }
