@@ -121,7 +121,7 @@ mod tests {
         for term in ["attributes:a", "attributes.a!=\"\"", "-hasPrefix(attributes.a,\"\")"] {
             let filter = vec![term; 260 / (term.len() + 4)].join(" OR ");
             let cel = to_cel(&filter).expect("valid");
-            assert!(quorate_broker::convert::subscription::filter(cel).is_ok(), "{filter}");
+            assert!(quorate_broker::convert::subscription::filter(cel, &[]).is_ok(), "{filter}");
         }
     }
 

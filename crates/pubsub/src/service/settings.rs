@@ -82,7 +82,7 @@ pub(super) fn dead_letter(map: &ClusterMap, policy: Option<&g::DeadLetterPolicy>
 pub(super) fn cel(text: &str) -> Result<String> {
     let cel =
         filter::to_cel(text).map_err(|expected| ApiError::invalid(Reason::InvalidFilter, "filter", text, &expected));
-    convert::subscription::filter(cel?)
+    convert::subscription::filter(cel?, &[])
 }
 
 /// The settings of a subscription. One that was created through `quorate.v1` never expires, and replays acknowledged

@@ -144,7 +144,7 @@ pub(crate) fn stored_expressions(map: &ClusterMap, name: &str) -> Vec<String> {
 }
 
 /// Validates a filter. This happens here because the metadata group only checks its length.
-pub(crate) fn filter(text: String, stored: &[String]) -> Result<String, ApiError> {
+pub fn filter(text: String, stored: &[String]) -> Result<String, ApiError> {
     if !text.is_empty() {
         let compile = if stored.contains(&text) { Filter::compile } else { Filter::compile_new };
         compile(&text)?;
