@@ -104,14 +104,15 @@ pub(crate) struct CleanupStatus {
 }
 
 impl Blocker {
-    /// The latest time at which this stops holding up a rewrite that began at `began_ms`, if only time has to pass.
-    fn ends_ms(&self, began_ms: u64, map: &ClusterMap, topic: TopicId) -> Option<u64> {
+    /// A clause that says until when this can hold up a rewrite that began at `began_ms`, if only time has to pass.
+    fn until(&self, began_ms: u64, now_ms: u64, map: &ClusterMap, topic: TopicId) -> Option<String> {
         let wait_ms = match self {
             Self::Deduplication => map.deduplication_window_ms(topic).max(DEDUPLICATION_MS),
             Self::Lag => map.kafka_settings(topic).compaction_rules().min_lag_ms,
             _ => return None,
         };
-        began_ms.checked_add(wait_ms)
+        let ends_ms = began_ms.checked_add(wait_ms).filter(|ends_ms| *ends_ms > now_ms)?;
+        Some(format!(", until {}", rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ends_ms))))
     }
 
     /// The fields `blocked_by`, `blocker` and `why` of the status.
@@ -218,10 +219,7 @@ impl CleanupStatus {
         if matches!(blocked, Some((Blocker::Subscription(_), _))) && (1..=now_ms).contains(&oldest.expires_ms) {
             why += " that has expired: if retention.expire_without_subscriber is false, only a consumer skips it";
         }
-        let ends_ms = blocked.as_ref().and_then(|(blocker, _)| blocker.ends_ms(began_ms?, map, topic.id));
-        if let Some(ends_ms) = ends_ms.filter(|ends_ms| *ends_ms > now_ms) {
-            why = format!("{why}, until {}", rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ends_ms)));
-        }
+        why.extend(blocked.as_ref().and_then(|(blocker, _)| blocker.until(began_ms?, now_ms, map, topic.id)));
 
         let tier = self.tiers.of(group, map.local_retention(topic.id).is_some());
         let status = group.look(|machine: &PartitionMachine| {
