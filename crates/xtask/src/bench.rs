@@ -166,7 +166,9 @@ impl Bench {
         if let Measurement::Kafka(tools) = &self.measurement {
             quorate = tools.quorate.clone().unwrap_or(quorate);
         }
-        command.env("KAFKA_HOME", kafka::home(&workspace));
+        if matches!(self.measurement, Measurement::Kafka(_) | Measurement::Survey(_)) {
+            command.env("KAFKA_HOME", kafka::home(&workspace));
+        }
         command.env("SURVEY_PYTHON", workspace.target.join("sdks/python/survey/bin/python"));
         command.arg("--quorate").arg(quorate);
         command.args(name).args(sides).args(rest).current_dir(&workspace.root);
