@@ -161,7 +161,9 @@ fn a_listing_has_the_current_values_in_the_order_of_their_keys() {
 
         for (prefix, page_size, keys_only) in [("", 1_000, false), ("k1", 50, false), ("k10", 7, true), ("l", 1, false)]
         {
-            let options = ListOptions { keys_only, page_size: Some(page_size), by_revision: false };
+            let mut options = ListOptions::default();
+            options.keys_only = keys_only;
+            options.page_size = Some(page_size);
             let entries = store.list_with(prefix, options).map_ok(|entry| (entry.key, entry.value.to_vec()));
             let listed: Vec<_> = runtime.block_on(entries.try_collect()).unwrap();
             let wanted = expected.iter().filter(|(key, _)| key.starts_with(prefix));
@@ -182,7 +184,8 @@ fn a_listing_has_each_key_once_if_the_keys_outgrow_the_memory_meanwhile() {
     let keys = Vec::from_iter((0..1_200).map(|number| format!("{number:04}{}", "k".repeat(1_020))));
     load(&cluster, keys[..600].iter().map(|key| (key, key)));
 
-    let options = ListOptions { page_size: Some(100), ..ListOptions::default() };
+    let mut options = ListOptions::default();
+    options.page_size = Some(100);
     let store = runtime.block_on(async { cluster.client().store("s") });
     let mut entries = store.list_with("", options).map_ok(|entry| entry.key).boxed();
     let first: Vec<_> = runtime.block_on(entries.by_ref().take(100).try_collect()).unwrap();
