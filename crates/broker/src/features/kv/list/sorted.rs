@@ -24,6 +24,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 96;
 const KEYS_AHEAD_MAX: usize = 32_768;
 /// Smaller values aren't kept for later pages, because the stream index usually has a copy of them.
 const AHEAD_VALUE_BYTES_MIN: usize = 256;
+/// The number of keys from which a list estimates whether a partition has large values.
+const SAMPLED_KEYS: usize = 256;
 
 /// The keys of a page.
 struct Selection {
@@ -34,13 +36,16 @@ struct Selection {
     later: Vec<Offset>,
 }
 
-/// Returns the page after the key `after`, or `None` if the partition's keys can't be indexed.
+/// Returns the page after the key `after`, or `None` if the list should walk the stream index instead.
 pub(super) async fn page(
     session: &Session,
     store: &LedStore,
     after: &Bytes,
     request: &v1::ListValuesRequest,
 ) -> Result<Option<v1::ListValuesResponse>, ApiError> {
+    if request.prefix.is_empty() && after.is_empty() && has_only_small_values(store).await? {
+        return Ok(None);
+    }
     let until = Instant::now() + PAGE_TIME;
     let ending_at = |after: &Bytes, entries| {
         let token = Token::ByKey(store.partition.id, Cursor { after: after.clone(), place: None });
@@ -80,6 +85,13 @@ pub(super) async fn page(
     }
 }
 
+/// Whether the stream index has copies of nearly all values. Walking it is then the fastest way to list them all. Its
+/// first rows are a random sample, because it is ordered by hashes.
+async fn has_only_small_values(store: &LedStore) -> Result<bool, ApiError> {
+    let sample = store.group.last_events(&store.group.index_scope(), None, SAMPLED_KEYS).await;
+    Ok(sample.map_err(|error| store.unreadable(error))?.rows.iter().all(|(_, row)| row.copy.is_some()))
+}
+
 fn select(index: &SortedKeys, after: &[u8], request: &v1::ListValuesRequest, ahead_bytes: usize) -> Selection {
     let mut range = index.range(request.prefix.as_bytes(), after).peekable();
     let mut keys = Vec::new();
@@ -98,7 +110,8 @@ fn select(index: &SortedKeys, after: &[u8], request: &v1::ListValuesRequest, ahe
 
     let mut later = Vec::new();
     let mut bytes = 0;
-    for (_, put) in range.take(if request.keys_only { 0 } else { KEYS_AHEAD_MAX }) {
+    let reads_batches = !request.keys_only && keys.iter().any(|(_, put)| put.value_bytes >= AHEAD_VALUE_BYTES_MIN);
+    for (_, put) in range.take(if reads_batches { KEYS_AHEAD_MAX } else { 0 }) {
         bytes += put.value_bytes + ENTRY_OVERHEAD_BYTES;
         if bytes > ahead_bytes {
             break;
