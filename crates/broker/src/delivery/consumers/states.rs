@@ -19,6 +19,7 @@ use crate::platform::limits::REQUEST_TIME_MAX;
 use crate::platform::partition::Partition;
 
 /// The shortest time between two checks of a message for whose end a caller waits, however busy the partition is.
+/// It is shorter at the beginning of the wait, so that a quick task isn't reported late.
 const WAIT_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// The longest wait for a new log entry between two of these checks.
 const WAIT_PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -243,6 +244,7 @@ impl Lookup<'_> {
 
     async fn wait_for_first(&self, until: Deadline) -> Result<(), ApiError> {
         let mut progress = self.group.progress();
+        let began = tokio::time::Instant::now();
         loop {
             progress.mark_unchanged();
             if self.first_has_ended().await? {
@@ -254,7 +256,11 @@ impl Lookup<'_> {
             } else if !self.group.leadership().is_self || self.dispatch.cluster.accepting().is_err() {
                 return Err(self.no_leader());
             }
-            tokio::time::sleep(WAIT_PAUSE_MIN.min(until.remaining())).await;
+            let pause = (began.elapsed() / 4).min(WAIT_PAUSE_MIN).min(until.remaining());
+            // The timer would round a shorter pause up.
+            if pause >= Duration::from_millis(1) {
+                tokio::time::sleep(pause).await;
+            }
             let _ = until.within(WAIT_PAUSE_MAX).limit(progress.changed()).await;
         }
     }
