@@ -27,9 +27,9 @@ const WINDOW_BYTES_MIN: usize = 128 << 10;
 /// A window grows while batches take less than this multiple of the lowest latency, and shrinks otherwise.
 const LATENCY_FACTOR: f64 = 1.5;
 
-/// With the smallest window, each reply raises the lowest latency by its own latency divided by this. The window can
-/// then grow again after the way to a majority has become longer for good.
-const LATENCY_CREEP: u32 = 128;
+/// After this many replies in a row with the smallest window, the fastest of them becomes the lowest latency. The
+/// window can then grow again after the way to a majority has become longer for good.
+const REPLIES_AT_MINIMUM: usize = 64;
 
 /// The longest pause after a batch that is larger than the window, as a multiple of its latency. With longer
 /// pauses, uneven latencies cost the heavy publisher most of its rate.
@@ -94,6 +94,7 @@ struct WindowState {
     moved_at: Instant,
     paused_until: Instant,
     lowest_latency: Duration,
+    latencies_at_minimum: Vec<Duration>,
 }
 
 /// A batch's place among its publisher's bytes in flight. Keep it until the reply.
@@ -186,6 +187,7 @@ impl Default for WindowState {
             moved_at: Instant::now(),
             paused_until: Instant::now(),
             lowest_latency: Duration::MAX,
+            latencies_at_minimum: Vec::new(),
         }
     }
 }
@@ -217,8 +219,14 @@ impl WindowState {
 
     /// Adapts the size to the latency of a batch that is still counted in `bytes`.
     fn adapt(&mut self, bytes: usize, latency: Duration, now: Instant) {
-        let creep = if self.size <= WINDOW_BYTES_MIN { latency / LATENCY_CREEP } else { Duration::ZERO };
-        self.lowest_latency = self.lowest_latency.saturating_add(creep).min(latency);
+        self.lowest_latency = self.lowest_latency.min(latency);
+        if self.size > WINDOW_BYTES_MIN {
+            self.latencies_at_minimum.clear();
+        }
+        self.latencies_at_minimum.push(latency);
+        if self.latencies_at_minimum.len() == REPLIES_AT_MINIMUM {
+            self.lowest_latency = self.latencies_at_minimum.drain(..).min().unwrap_or(latency);
+        }
         // Over one round trip, the replies together scale the size by the ratio of the target to the latency.
         let part = bytes.min(self.size);
         let scaled = part as u128 * self.lowest_latency.mul_f64(LATENCY_FACTOR).as_nanos() / latency.as_nanos();
