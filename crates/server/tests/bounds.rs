@@ -7,6 +7,8 @@ use std::io;
 use crate::nodes::{self, Cluster, TEST_TIMEOUT, channel, clusters, create, publish, read_from, refusal, texts};
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_service_client::ClusterServiceClient;
+use quorate_proto::v1::key_value_service_client::KeyValueServiceClient;
+use quorate_proto::v1::topic_service_client::TopicServiceClient;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::transport::Channel;
@@ -147,6 +149,13 @@ async fn readers_per_node_are_limited() {
     check(&read_from(&address, "films", None).await.unwrap_err(), "limits.readers", "3");
     // The limit on readers doesn't affect publishers.
     publish(&address, "films", None, &["b"]).await;
+    // Nor does it affect the lists of stores.
+    let compaction = Some(v1::Compaction::default());
+    let topic = Some(v1::Topic { name: "flags".to_owned(), keyed: true, compaction, ..Default::default() });
+    let request = v1::CreateTopicRequest { topic, ..Default::default() };
+    TopicServiceClient::new(channel(&address).await).create_topic(request).await.unwrap();
+    let request = v1::ListValuesRequest { store: "flags".to_owned(), prefix: "a".to_owned(), ..Default::default() };
+    KeyValueServiceClient::new(channel(&address).await).list_values(request).await.unwrap();
     drop(reading);
     let attempts = async {
         loop {

@@ -129,7 +129,7 @@ impl SortedKeys {
     pub(super) fn apply(&mut self, offset: Offset, record: &Record) {
         let key = &record.ordering_key[..];
         let put = LastPut { offset, timestamp_ms: record.timestamp_ms, value_bytes: record.data.len() };
-        if key.is_empty() || is_tombstone(record) {
+        if key.is_empty() || is_tombstone(record) || offset < self.start {
             if self.keys.remove(key).is_some() {
                 self.bytes -= key.len() + KEY_OVERHEAD_BYTES;
             }
@@ -191,6 +191,10 @@ mod tests {
         keys.expire_before(Offset::new(2));
         assert_eq!(listed(&keys, "", ""), "renewed@3");
         assert_eq!(keys.bytes, "renewed".len() + KEY_OVERHEAD_BYTES);
+
+        keys.expire_before(Offset::new(6));
+        keys.apply(Offset::new(5), &Record::new(0, "expired before it was indexed", [], "value"));
+        assert_eq!(listed(&keys, "", ""), "");
     }
 
     #[tokio::test(start_paused = true)]

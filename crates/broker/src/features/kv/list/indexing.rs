@@ -14,6 +14,7 @@ use super::batches::{LedStore, copy_in, missing_entry};
 use crate::features::kv::engine::{KeyIndex, KeyIndexes, LogIdentity, SortedKeys};
 use crate::platform::error::ApiError;
 use crate::platform::limits::LIST_BYTES;
+use crate::routing::read_budget::ReaderSlot;
 use crate::session::Session;
 
 /// The time after which an index that was unavailable is built again.
@@ -39,21 +40,19 @@ pub(super) async fn with_keys<T>(
     store: &LedStore,
     until: Instant,
     select: impl FnOnce(&SortedKeys) -> T,
-) -> Result<Indexed<T>, ApiError> {
+) -> Indexed<T> {
     let indexes = &session.broker.key_indexes;
     let end = store.group.progress().borrow().end;
     let shared = indexes.of(store.group.id());
     loop {
-        let Ok(mut index) = timeout_at(until, Arc::clone(&shared).lock_owned()).await else {
-            return Ok(Indexed::NotYet);
-        };
+        let Ok(mut index) = timeout_at(until, Arc::clone(&shared).lock_owned()).await else { return Indexed::NotYet };
         match &mut *index {
-            KeyIndex::Unavailable(since) if since.elapsed() < RETRY_AFTER => return Ok(Indexed::Unavailable),
+            KeyIndex::Unavailable(since) if since.elapsed() < RETRY_AFTER => return Indexed::Unavailable,
             KeyIndex::Ready(keys) if keys.log == identity(store) && !is_far_behind(keys, end) => {
                 if keys.end >= end {
                     keys.expire_before(store.group.index_scope().offsets.start);
                     keys.was_used = true;
-                    return Ok(Indexed::Done(select(keys)));
+                    return Indexed::Done(select(keys));
                 } else if read_newer(store, keys, end).await.is_err() {
                     // The records have expired, or are in a tier that fails. A build may not need them.
                     *index = KeyIndex::Missing;
@@ -61,10 +60,13 @@ pub(super) async fn with_keys<T>(
                     *index = KeyIndex::Unavailable(Instant::now());
                 }
                 if Instant::now() >= until {
-                    return Ok(Indexed::NotYet);
+                    return Indexed::NotYet;
                 }
             }
-            _ => start_build(session, store, index)?,
+            _ => {
+                let Ok(reader) = session.reads().enter() else { return Indexed::Unavailable };
+                start_build(session, store, index, reader);
+            }
         }
     }
 }
@@ -98,8 +100,7 @@ async fn read_newer(store: &LedStore, keys: &mut SortedKeys, end: Offset) -> Res
 }
 
 /// Builds the index in a task of its own, because that can take longer than a request may.
-fn start_build(session: &Session, store: &LedStore, mut index: OwnedMutexGuard<KeyIndex>) -> Result<(), ApiError> {
-    let reader = session.reads().enter()?;
+fn start_build(session: &Session, store: &LedStore, mut index: OwnedMutexGuard<KeyIndex>, reader: ReaderSlot) {
     // This stays if the task ends early.
     *index = KeyIndex::Unavailable(Instant::now());
     let indexes = Arc::clone(&session.broker.key_indexes);
@@ -119,7 +120,6 @@ fn start_build(session: &Session, store: &LedStore, mut index: OwnedMutexGuard<K
         }
     };
     session.cluster.until_draining().spawn_worker("key_index", building.boxed());
-    Ok(())
 }
 
 /// Reads the last record of each key, and none of the earlier ones. Returns `None` if the keys don't fit in memory.

@@ -53,7 +53,7 @@ pub(super) async fn page(
     };
     let removals = store.removals();
     let ahead_bytes = session.cluster.reads.bytes_limit / 2;
-    let selection = match with_keys(session, store, until, |keys| select(keys, after, request, ahead_bytes)).await? {
+    let selection = match with_keys(session, store, until, |keys| select(keys, after, request, ahead_bytes)).await {
         Indexed::Done(selection) => selection,
         Indexed::NotYet => return ending_at(after, Vec::new()),
         Indexed::Unavailable => return Ok(None),
