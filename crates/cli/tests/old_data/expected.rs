@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use quorate_model::period::{duration_text, parse_duration};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -41,6 +42,10 @@ pub(super) fn compare(nodes: &Nodes, source: Source) {
         // A queue's `report` now means `keep`, and the broker creates the subscriptions that hold dead letters.
         rows.iter_mut().filter(|row| row["unhandled"] == "report").for_each(|row| row["unhandled"] = "keep".into());
         printed.retain(|row| !row["name"].as_str().is_some_and(quorate_model::access::is_redrive));
+        // Ages no longer have months.
+        for age in rows.iter_mut().filter_map(|row| row.pointer_mut("/retention/age")) {
+            *age = duration_text(parse_duration(age.as_str().expect("a text")).expect("a duration")).into();
+        }
         if source == Source::Backup {
             // No backup has the audit log.
             for rows in [&mut rows, &mut printed] {
