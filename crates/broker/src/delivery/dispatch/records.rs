@@ -316,6 +316,11 @@ impl Records {
         found
     }
 
+    /// Whether [`Records::record`] would find a message without reading the log.
+    pub(super) fn is_cached(&self, offset: Offset) -> bool {
+        self.cache.get(offset).is_some()
+    }
+
     /// Reads one message.
     pub(super) async fn record(&mut self, offset: Offset) -> Result<Record, ApiError> {
         if let Some(record) = self.cache.get(offset).and_then(|batch| batch.record(offset).map(copied)) {

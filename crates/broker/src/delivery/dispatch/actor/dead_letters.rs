@@ -31,6 +31,9 @@ use crate::routing::cluster::Cluster;
 /// The longest time for which a dead letter waits for the creation of its holder.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The most log reads that extend one run. Each may be slow, and the actor handles no ack or extension meanwhile.
+const RUN_READS_MAX: usize = 8;
+
 /// Rate-limits warnings about unpublished dead letters. It is global, because retries run every second and span actors.
 static DELAYED: LazyLock<Repeats> = LazyLock::new(Repeats::default);
 
@@ -104,8 +107,10 @@ impl DispatchLoop {
             Some(Vec::from_iter(later.map(|(number, letter)| (number, letter.clone()))))
         });
         let log_start = self.progress.borrow().log_start;
+        let mut reads = 0;
         for (number, letter) in later.flatten().unwrap_or_default() {
-            if letter.offset < log_start || self.group.is_deleted(letter.offset) {
+            reads += usize::from(!self.records.is_cached(letter.offset));
+            if reads > RUN_READS_MAX || letter.offset < log_start || self.group.is_deleted(letter.offset) {
                 return;
             }
             let Ok(record) = self.records.record(letter.offset).await else { return };
