@@ -110,13 +110,10 @@ impl Env for TestEnv {
     }
 
     fn disk_space(&self, data_dir: &Path) -> Option<DiskSpace> {
+        let system = SystemEnv { max_reserve: Some(DiskSpace::MIN_RESERVE), ..SystemEnv::default() };
         match self.full.lock().get(data_dir) {
-            Some(free_mib) => {
-                free_mib.map(|free_mib| DiskSpace { total: 100 << 30, free: free_mib << 20, max_reserve: None })
-            }
-            None => {
-                SystemEnv { max_reserve: Some(DiskSpace::MIN_RESERVE), ..SystemEnv::default() }.disk_space(data_dir)
-            }
+            Some(free_mib) => free_mib.map(|mib| DiskSpace { total: 100 << 30, free: mib << 20, max_reserve: None }),
+            None => system.disk_space(data_dir),
         }
     }
 }
