@@ -149,13 +149,6 @@ async fn readers_per_node_are_limited() {
     check(&read_from(&address, "films", None).await.unwrap_err(), "limits.readers", "3");
     // The limit on readers doesn't affect publishers.
     publish(&address, "films", None, &["b"]).await;
-    // Nor does it affect the lists of stores.
-    let compaction = Some(v1::Compaction::default());
-    let topic = Some(v1::Topic { name: "flags".to_owned(), keyed: true, compaction, ..Default::default() });
-    let request = v1::CreateTopicRequest { topic, ..Default::default() };
-    TopicServiceClient::new(channel(&address).await).create_topic(request).await.unwrap();
-    let request = v1::ListValuesRequest { store: "flags".to_owned(), prefix: "a".to_owned(), ..Default::default() };
-    KeyValueServiceClient::new(channel(&address).await).list_values(request).await.unwrap();
     drop(reading);
     let attempts = async {
         loop {
@@ -167,6 +160,20 @@ async fn readers_per_node_are_limited() {
     };
     let read = tokio::time::timeout(TEST_TIMEOUT, attempts).await.expect("there is room again");
     assert_eq!(texts(&read), ["a", "b"]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_of_a_store_needs_only_one_reader() {
+    let cluster = Cluster::start_one_with(&["limits.readers=1"]).await;
+    let channel = channel(&cluster.place(1).client).await;
+    let compaction = Some(v1::Compaction::default());
+    let topic = Some(v1::Topic { name: "flags".to_owned(), keyed: true, compaction, ..Default::default() });
+    let request = v1::CreateTopicRequest { topic, ..Default::default() };
+    TopicServiceClient::new(channel.clone()).create_topic(request).await.unwrap();
+    let request = v1::ListValuesRequest { store: "flags".to_owned(), prefix: "a".to_owned(), ..Default::default() };
+    let page = KeyValueServiceClient::new(channel).list_values(request).await.unwrap().into_inner();
+    assert_eq!(page, v1::ListValuesResponse::default());
     cluster.stop().await;
 }
 
