@@ -13,6 +13,8 @@ OTHER_NAMES = {
     "options of Helm and kubectl": "--set-file --delete-emptydir-data",
     "options of Kafka's and Flink's tools": "--command-config --reset-offsets --allowNonRestoredState",
     "options of `cargo xtask bench`": "--json --kafka-home --load --only --quick --quorate --without-fsync",
+    "options of its survey": "--list --python --rounds --scale",
+    "a hidden option of `quorate apply`": "--parallel",
     "values of the Helm chart": "blobs.claim blobs.secret kafka.address storage.size tier.claim tier.secret",
     "permissions": "cluster.get cluster.import cluster.operate",
     "audit events": "cluster.backup cluster.erase cluster.export cluster.finish_upgrade cluster.verify cluster.zones",
