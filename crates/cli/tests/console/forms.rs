@@ -53,7 +53,7 @@ fn a_repeated_publish_stores_one_message(cluster: &Cluster, browser: &Browser) {
 }
 
 fn back_returns_to_the_earlier_search_and_position(cluster: &Cluster, browser: &Browser) {
-    cluster.line(&format!("pub orders {}", "tea ".repeat(40))).ok();
+    cluster.line(&format!("pub orders {}", ["tea"; 40].join(" "))).ok();
     browser.wait_for_no_dialog();
     for (text, rows) in [("once", 1), ("tea", 40)] {
         browser.fill(&[("text", text)]);

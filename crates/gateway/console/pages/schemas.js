@@ -75,7 +75,7 @@ function SchemaTopics({ name }) {
     { title: "Topic", cell: (it) => [link("topics", it.name), deletedBadge(it)], style: "name" },
     { title: "Encoding", value: (it) => encodingOf(it.settings.schema) },
     { title: "Checks", value: (it) => scopeOf(it.settings.schema) },
-    { title: "", cell: detach, style: "buttons" },
+    { title: "", cell: detach, style: "pinned" },
   ];
   const attach =
     canAny("topics.update") && html`<${Action} form=${() => attachSchema({ schema: name })}>Attach to a topic<//>`;

@@ -66,7 +66,7 @@ const COLUMNS = [
   numeric("Messages", (it) => it.messages),
   numeric("Size", (it) => it.bytes, size),
   numeric("Age", (it) => secondsOf(it.age), duration),
-  { title: "", cell: decisions, style: "buttons" },
+  { title: "", cell: decisions, style: "pinned" },
 ];
 
 export function TransactionsPage() {
