@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 from waiting import TIMEOUT, fails, on_event_loop, texts, until
 
-from quorate import AsyncClient, Client, Compaction, Retention, v1
+from quorate import AsyncClient, Client, Compaction, QuorateError, Retention, v1
 
 
 def cleanup(client: Client, topic: str) -> v1.CleanupStatus:
@@ -19,7 +19,8 @@ def full(client: Client) -> None:
     """The queue `jobs`, which is full because its subscription `workers` has taken nothing."""
     client.topics.create("jobs", queue=True, retention=Retention(messages=5))
     client.subscriptions.create("workers", "jobs")
-    with fails("QUEUE_FULL"):
+    # If the timeout ends during an attempt, the reason is DEADLINE_EXCEEDED, and only the text names the full queue.
+    with pytest.raises(QuorateError, match="QUEUE_FULL"):
         for _ in range(1_000):
             client.publish("jobs", "old", timeout=2)
 
