@@ -95,10 +95,10 @@ async def test_every_message_that_a_full_queue_holds_up_names_it(
             with fails("QUEUE_FULL") as raised:
                 await publisher.publish(data, timeout=1)
             assert raised.value.retryable and raised.value.metadata["limit"] == "5"
-        with fails("QUEUE_FULL"):
+        with pytest.raises(QuorateError, match="QUEUE_FULL"):
             await in_flight
         assert time.monotonic() - began > 3
-        with fails("QUEUE_FULL"):
+        with pytest.raises(QuorateError, match="QUEUE_FULL"):
             await publisher.close()
     assert set(texts(client, "jobs")) == {"old"}
 
