@@ -53,8 +53,7 @@ def free_addresses(count: int) -> list[str]:
 class Node:
     def __init__(self, directory: Path, settings: dict[str, str], env: dict[str, str]) -> None:
         self.settings = {"node.data_dir": str(directory), **settings}
-        # An environment variable, because releases that lack the setting would refuse a flag.
-        self.env = env | {"QUORATE_STORAGE_MAX_RESERVE_BYTES": "256MiB"}
+        self.env = env
         self.log = directory.with_suffix(".log")
         self.process: subprocess.Popen[bytes] | None = None
 
