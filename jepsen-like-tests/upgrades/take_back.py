@@ -91,7 +91,7 @@ class Run:
     def upgrade(self) -> int:
         """Returns the level that is held."""
         self.cluster.roll(self.new, HOLD)
-        (health,) = self.cluster.objects(self.new, "cluster health")
+        (health,) = self.cluster.objects(self.new, "cluster health --wait")
         require(health["upgrade_held"], f"the upgrade isn't held: {health}")
         text = self.cluster.run(self.new, "cluster health")
         require(FINISH in text, f"`cluster health` doesn't say how to finish: {text}")
