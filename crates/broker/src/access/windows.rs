@@ -42,7 +42,7 @@ const STALLED_AFTER: Duration = Duration::from_millis(250);
 /// The longest time for which a batch waits for room in its window.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Who publishes: the hash of a caller, or the number of a connection without a credential.
+/// Identifies a publisher by the hash of its caller, or by the number of its connection if it has no credential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PublisherId {
     Caller(u64),
